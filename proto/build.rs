@@ -7,13 +7,7 @@ use std::path::PathBuf;
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
     let descriptors = protox::compile(
-        [
-            "scheduler.proto",
-            "access.proto",
-            "maintenance.proto",
-            "worker.proto",
-            "peer.proto",
-        ],
+        ["scheduler.proto", "access.proto", "maintenance.proto", "worker.proto", "peer.proto"],
         ["proto"],
     )?;
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
@@ -47,10 +41,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
 fn rpc_impls(descriptors: &FileDescriptorSet) -> String {
     let mut code = String::new();
     for file in descriptors.file.iter().filter(|file| file.package() == "sched.v1") {
-        let methods = file
-            .service
-            .iter()
-            .flat_map(|service| service.method.iter().map(move |method| (service.name(), method)));
+        let methods =
+            file.service.iter().flat_map(|service| service.method.iter().map(move |method| (service.name(), method)));
         for (service, method) in methods {
             let [request, reply] =
                 [method.input_type(), method.output_type()].map(|name| name.trim_start_matches(".sched.v1."));
@@ -80,12 +72,7 @@ fn describe_wire(pool: &DescriptorPool) -> String {
     let mut lines = String::new();
     for service in pool.services() {
         for call in service.methods() {
-            lines += &format!(
-                "{} {} {}\n",
-                call.full_name(),
-                call.input().name(),
-                call.output().name()
-            );
+            lines += &format!("{} {} {}\n", call.full_name(), call.input().name(), call.output().name());
         }
     }
     for message in pool.all_messages() {

@@ -68,11 +68,7 @@ pub async fn compare(folder: &Path, parts: &[&str], duration: Duration, rounds: 
             };
             let index = all.iter().position(|known| known.name == name);
             let index = index.unwrap_or_else(|| {
-                all.push(Comparison {
-                    name,
-                    before: Vec::new(),
-                    now: Vec::new(),
-                });
+                all.push(Comparison { name, before: Vec::new(), now: Vec::new() });
                 all.len() - 1
             });
             all[index].before.push(value);
@@ -99,11 +95,7 @@ impl Build {
             let folder = folder.display();
             format!("{folder} has no `bench`; run `make bench BENCH=--help` in the checkout of this build")
         })?;
-        ensure!(
-            folder.join("schednode").is_file(),
-            "{} has no `schednode`",
-            folder.display()
-        );
+        ensure!(folder.join("schednode").is_file(), "{} has no `schednode`", folder.display());
         Ok(Self { folder, bench })
     }
 
@@ -115,10 +107,7 @@ impl Build {
             found = self.run(&own, duration).await?;
         }
         if own.len() < parts.len() {
-            let IdleUsage {
-                cpu_percent,
-                resident_mib,
-            } = idle::measure(&self.folder, duration).await?;
+            let IdleUsage { cpu_percent, resident_mib } = idle::measure(&self.folder, duration).await?;
             let name = |figure: &str| ["a node without work", "3 nodes", figure].map(str::to_owned);
             found.push((name("processor, % of a core"), cpu_percent));
             found.push((name("RSS, MiB"), resident_mib));
@@ -128,11 +117,7 @@ impl Build {
 
     /// Runs its `bench`, which writes the results beside the folder of the programs.
     async fn run(&self, parts: &[&str], duration: Duration) -> Result<Vec<(FigureName, f64)>> {
-        let file = self
-            .folder
-            .parent()
-            .context("the folder has a parent")?
-            .join("bench.json");
+        let file = self.folder.parent().context("the folder has a parent")?.join("bench.json");
         // Results of an earlier run must not count.
         if file.exists() {
             std::fs::remove_file(&file).with_context(|| file.display().to_string())?;

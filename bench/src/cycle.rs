@@ -55,11 +55,7 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     ];
     Ok(vec![
         row(&format!("`sample`, {SLOTS} slots a worker"), samples, vec![rate]),
-        row(
-            &format!("a process, `{TRUE_PROGRAM}`, default settings"),
-            processes,
-            process_figures,
-        ),
+        row(&format!("a process, `{TRUE_PROGRAM}`, default settings"), processes, process_figures),
     ])
 }
 
@@ -185,10 +181,7 @@ impl TaskFeed {
         let (more, received) = mpsc::channel(4096);
         let requests = ReceiverStream::new(received).map(move |()| v1::SubmitStreamRequest {
             seq: 0,
-            item: Some(tasks::submit_request(tasks::task(
-                Form::Now(v1::NowSchedule {}),
-                make(),
-            ))),
+            item: Some(tasks::submit_request(tasks::task(Form::Now(v1::NowSchedule {}), make()))),
         });
         let answers = tokio::spawn(async move {
             let mut replies = api.submit_stream(requests).await?.into_inner();

@@ -27,12 +27,7 @@ pub(super) async fn lateness_rows(settings: &Settings) -> Result<Vec<Row>> {
     for rate in [200.0, 5_000.0] {
         let cluster = Cluster::new(Plan::nodes(3).with_option("--slots", SLOTS)).await?;
         let leader = cluster.leader().await?;
-        let load = Lateness {
-            rate,
-            duration: settings.duration,
-            lead: Duration::from_secs(3),
-            pids: cluster.pids(),
-        };
+        let load = Lateness { rate, duration: settings.duration, lead: Duration::from_secs(3), pids: cluster.pids() };
         let report = load.run(&mut cluster.nodes[leader].api(), "lateness").await?;
         eprintln!("{report}");
         let figures = vec![
@@ -53,10 +48,7 @@ pub(super) async fn recurring_rows(settings: &Settings) -> Result<Vec<Row>> {
     sleep_until(Instant::now() + RECURRING_INTERVAL * 2).await;
     let (report, mut figures) = measure_recurring(&cluster, settings.duration).await?;
     figures.push(Figure::new("rate", report.ops_per_second, " runs/s").at_least(990.0));
-    let setting = format!(
-        "{RECURRING_TASKS} tasks every 10 s for {:.0} s",
-        settings.duration.as_secs_f64()
-    );
+    let setting = format!("{RECURRING_TASKS} tasks every 10 s for {:.0} s", settings.duration.as_secs_f64());
     Ok(vec![Row::from_report("recurring", &setting, report, figures)])
 }
 
@@ -65,10 +57,7 @@ async fn submit_recurring_tasks(cluster: &Cluster, count: usize, every: Duration
     let every_ms = u64::try_from(every.as_millis())?;
     submit_sample_tasks(cluster, count, move |index| {
         let anchor = (index as u64 * every_ms / count as u64) as i64;
-        Form::Every(v1::EverySchedule {
-            every_ms,
-            anchor_unix_ms: Some(anchor),
-        })
+        Form::Every(v1::EverySchedule { every_ms, anchor_unix_ms: Some(anchor) })
     })
     .await
 }
@@ -109,10 +98,7 @@ async fn submit_sample_tasks(
     count: usize,
     form: impl Fn(usize) -> Form + Clone + Send + 'static,
 ) -> Result<u64> {
-    figures::submit_all(cluster, count, move |index| {
-        tasks::task(form(index), tasks::sample(0, 0))
-    })
-    .await
+    figures::submit_all(cluster, count, move |index| tasks::task(form(index), tasks::sample(0, 0))).await
 }
 
 /// Waits until `count` runs have finished.

@@ -26,29 +26,14 @@ pub(super) async fn measure_closed_loop(settings: &Settings, callers: usize, way
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     let alone = measure_closed_loop(settings, 1, SubmitMode::Unary).await?;
-    let figures = vec![
-        Figure::new("p50", alone.latency.p50_ms, " ms"),
-        Figure::new("p99", alone.latency.p99_ms, " ms"),
-    ];
-    rows.push(Row::from_report(
-        "acknowledged enqueue",
-        "1 caller, a call each, 256 B",
-        alone,
-        figures,
-    ));
+    let figures =
+        vec![Figure::new("p50", alone.latency.p50_ms, " ms"), Figure::new("p99", alone.latency.p99_ms, " ms")];
+    rows.push(Row::from_report("acknowledged enqueue", "1 caller, a call each, 256 B", alone, figures));
     let table = [
         (WRITERS, SubmitMode::Unary, "256 callers, a call each, 256 B"),
         (8, SubmitMode::Stream(WRITERS / 8), "8 streams, 256 under way, 256 B"),
-        (
-            8,
-            SubmitMode::Batch(TASKS_IN_FLIGHT / 8),
-            "8 callers, batches of 128, 256 B",
-        ),
-        (
-            8,
-            SubmitMode::Stream(TASKS_IN_FLIGHT / 8),
-            "8 streams, 1,024 under way, 256 B",
-        ),
+        (8, SubmitMode::Batch(TASKS_IN_FLIGHT / 8), "8 callers, batches of 128, 256 B"),
+        (8, SubmitMode::Stream(TASKS_IN_FLIGHT / 8), "8 streams, 1,024 under way, 256 B"),
     ];
     for (callers, way, setting) in table {
         let report = measure_closed_loop(settings, callers, way).await?;

@@ -34,11 +34,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
     let figures = vec![
         Figure::new("all are back after", seconds, " s"),
         Figure::new("expired", leader.metric("sched_sessions_expired_total").await?, "").at_most(0.0),
-        Figure::new(
-            "longest time without contact",
-            fleet.stats().oldest_contact.as_secs_f64(),
-            " s",
-        ),
+        Figure::new("longest time without contact", fleet.stats().oldest_contact.as_secs_f64(), " s"),
         Figure::new("RSS of the leader", procfs::resident_mib(leader.pid()?)?, " MiB"),
     ];
     Ok(vec![Row::new("failover", "10,000 idle workers", figures)])

@@ -41,9 +41,7 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     ];
     let setting = format!("leader killed with -9, {RATE:.0} enqueues/s, {kills} kills");
     let row = Row::new("failover", &setting, figures);
-    Ok(vec![row.with_remarks(format!(
-        "{acknowledged} acknowledged, {failed} calls failed in 30 s"
-    ))])
+    Ok(vec![row.with_remarks(format!("{acknowledged} acknowledged, {failed} calls failed in 30 s"))])
 }
 
 /// Submits tasks at a steady rate and records the time of each acknowledgement.
@@ -55,10 +53,7 @@ struct SteadyLoad {
 
 impl SteadyLoad {
     fn start(cluster: &Cluster) -> Result<Self> {
-        let options = Options {
-            deadline: Duration::from_secs(30),
-            ..Options::default()
-        };
+        let options = Options { deadline: Duration::from_secs(30), ..Options::default() };
         let client = cluster.client_with(options)?;
         let at = Arc::new(Mutex::new(Vec::new()));
         let stop = CancellationToken::new();

@@ -51,12 +51,7 @@ pub(super) async fn measure(folder: &Path, duration: Duration) -> Result<IdleUsa
         command.arg("--data-dir").arg(cluster.file(&name));
         // The nodes share a home folder, in which the first one creates the cluster key.
         keys::isolate_environment(&mut command, &cluster.file("home-idle"));
-        command
-            .stdin(Stdio::null())
-            .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .process_group(0)
-            .kill_on_drop(true);
+        command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).process_group(0).kill_on_drop(true);
         let node = command.spawn().with_context(|| format!("starting {name}"))?;
         let pid = node.id().context("it runs")?;
         cluster.kill_at_end(pid)?;

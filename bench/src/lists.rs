@@ -21,11 +21,8 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
     let (mut tasks_cursor, mut runs_cursor) = (String::new(), String::new());
     for _ in 0..PAGES_PER_LIST {
         let start = Instant::now();
-        let request = v1::ListTasksRequest {
-            limit: PAGE_SIZE,
-            cursor: tasks_cursor,
-            ..v1::ListTasksRequest::default()
-        };
+        let request =
+            v1::ListTasksRequest { limit: PAGE_SIZE, cursor: tasks_cursor, ..v1::ListTasksRequest::default() };
         tasks_cursor = api.list_tasks(request).await?.into_inner().cursor;
         lists.record(start.elapsed());
         let start = Instant::now();
@@ -42,15 +39,8 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
         states.record(start.elapsed());
     }
     let p99 = |name: &str, samples: &Samples| Figure::new(name, samples.summary().p99_ms, " ms").at_most(20.0);
-    let figures = vec![
-        p99("list p99", &lists),
-        p99("runs p99", &runs),
-        p99("status p99", &states),
-    ];
+    let figures = vec![p99("list p99", &lists), p99("runs p99", &runs), p99("status p99", &states)];
     let setting = format!("{count} queued tasks, {count} ended runs, pages of {PAGE_SIZE}");
     let row = Row::new("a page of a list", &setting, figures);
-    Ok(vec![row.with_remarks(format!(
-        "measured at {}",
-        tasks::rfc3339(tasks::now_ms())
-    ))])
+    Ok(vec![row.with_remarks(format!("measured at {}", tasks::rfc3339(tasks::now_ms())))])
 }

@@ -59,13 +59,6 @@ impl FilledCluster {
         let empty = queue::disk_bytes(&cluster.nodes[0].data)?;
         let begin = Instant::now();
         let last = figures::fill_queue(&cluster, count).await?;
-        Ok(Self {
-            cluster,
-            count,
-            last,
-            rate: count as f64 / begin.elapsed().as_secs_f64(),
-            empty,
-            has_runs: false,
-        })
+        Ok(Self { cluster, count, last, rate: count as f64 / begin.elapsed().as_secs_f64(), empty, has_runs: false })
     }
 }

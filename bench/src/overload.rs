@@ -20,28 +20,18 @@ const GOODPUT_MIN: f64 = 0.8;
 const FLOODS: [(&str, usize, SubmitMode); 3] = [
     ("1 caller beside a client with 256", WRITERS, SubmitMode::Unary),
     ("1 caller beside a client with 2,560", 10 * WRITERS, SubmitMode::Unary),
-    (
-        "1 caller beside a client with 8 streams of 1,024 under way",
-        8,
-        SubmitMode::Stream(1024),
-    ),
+    ("1 caller beside a client with 8 streams of 1,024 under way", 8, SubmitMode::Stream(1024)),
 ];
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     let mut rows = Vec::new();
     let cluster = Cluster::new(Plan::nodes(3)).await?;
-    let peak = build_load(&cluster, WRITERS, settings.duration)
-        .await?
-        .run("peak")
-        .await?;
+    let peak = build_load(&cluster, WRITERS, settings.duration).await?.run("peak").await?;
     eprintln!("{peak}");
     let term = leader_term(&cluster).await?;
     for times in OVERLOAD_FACTORS {
         let callers = WRITERS * times;
-        let report = build_load(&cluster, callers, settings.duration)
-            .await?
-            .run("overload")
-            .await?;
+        let report = build_load(&cluster, callers, settings.duration).await?.run("overload").await?;
         eprintln!("{report}");
         let elections = self::leader_term(&cluster).await? - term;
         let goodput = report.ops_per_second / peak.ops_per_second;
@@ -116,9 +106,7 @@ impl Flood {
         };
         let leader = &cluster.nodes[cluster.leader().await?].client;
         // Cargo builds it beside this program; SCHED_TEST_BINARIES may name another folder for the nodes.
-        let program = std::env::current_exe()
-            .context("the path of the running program")?
-            .with_file_name("load");
+        let program = std::env::current_exe().context("the path of the running program")?.with_file_name("load");
         let process = Command::new(program)
             .arg(mode)
             .args(["--endpoint", leader])

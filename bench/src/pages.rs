@@ -96,25 +96,16 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
             vec![Figure::new("first byte p99 of each path", api.p99_ms, " ms").at_most(100.0)],
         )
         .with_remarks(format!("slowest: `{}`", api.slowest)),
-        Row::new(
-            "metrics page",
-            &setting,
-            vec![Figure::new("p99", metrics.p99_ms, " ms").at_most(20.0)],
-        ),
+        Row::new("metrics page", &setting, vec![Figure::new("p99", metrics.p99_ms, " ms").at_most(20.0)]),
     ])
 }
 
 /// Adds tasks that fail, and one that runs every second, so that the pages change.
 async fn submit_page_fixtures(cluster: &Cluster, failing: usize) -> Result<()> {
     let mut api = cluster.nodes[cluster.leader().await?].api();
-    let every_second = Form::Every(v1::EverySchedule {
-        every_ms: 1000,
-        anchor_unix_ms: None,
-    });
-    let heartbeat = v1::TaskSpec {
-        name: Some("heartbeat".to_owned()),
-        ..tasks::task(every_second, tasks::sample(0, 0))
-    };
+    let every_second = Form::Every(v1::EverySchedule { every_ms: 1000, anchor_unix_ms: None });
+    let heartbeat =
+        v1::TaskSpec { name: Some("heartbeat".to_owned()), ..tasks::task(every_second, tasks::sample(0, 0)) };
     api.submit(tasks::submit_request(heartbeat)).await?;
     figures::submit_all(cluster, failing, tasks::failing_task).await?;
     promptly("all of them have failed", TIMEOUT, async || {
@@ -181,10 +172,7 @@ impl Browser {
     async fn open(cluster: &Cluster, node: usize) -> Result<Self> {
         let token = cluster.keys.admin();
         let endpoint = keys::endpoint(&cluster.nodes[node].client, token.cluster, None)?;
-        Ok(Self {
-            channel: endpoint.connect().await?,
-            authorization: format!("Bearer {}", *token.to_text()),
-        })
+        Ok(Self { channel: endpoint.connect().await?, authorization: format!("Bearer {}", *token.to_text()) })
     }
 
     /// Sends a request, and returns the response when it begins.
@@ -195,11 +183,7 @@ impl Browser {
             .body(Body::empty())?;
         poll_fn(|cx| self.channel.poll_ready(cx)).await?;
         let response = self.channel.call(request).await?;
-        ensure!(
-            response.status() == http::StatusCode::OK,
-            "{path}: {}",
-            response.status()
-        );
+        ensure!(response.status() == http::StatusCode::OK, "{path}: {}", response.status());
         Ok(response.into_body())
     }
 

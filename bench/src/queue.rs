@@ -17,11 +17,7 @@ const MIB: f64 = 1024.0 * 1024.0;
 pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Vec<Row>> {
     let filled = long.get_or_fill(settings).await?;
     let (cluster, count, rate) = (&mut filled.cluster, filled.count, filled.rate);
-    let resident: Vec<f64> = cluster
-        .pids()
-        .iter()
-        .filter_map(|pid| procfs::resident_mib(*pid).ok())
-        .collect();
+    let resident: Vec<f64> = cluster.pids().iter().filter_map(|pid| procfs::resident_mib(*pid).ok()).collect();
     let largest = resident.iter().copied().fold(0.0, f64::max);
     // The size of the log is bounded by its settings. The size of the tables is the cost per task.
     let (tables, all) = (
@@ -39,10 +35,7 @@ pub(super) async fn rows(settings: &Settings, long: &mut LongQueue) -> Result<Ve
                 Figure::new("tables beyond payload", each, " B each").at_most(400.0),
             ],
         )
-        .with_remarks(format!(
-            "filled at {rate:.0}/s; {:.0} MiB on disk with log and snapshots",
-            all / MIB
-        )),
+        .with_remarks(format!("filled at {rate:.0}/s; {:.0} MiB on disk with log and snapshots", all / MIB)),
     ];
     rows.push(measure_snapshot_install(cluster, &setting).await?);
     rows.push(measure_backup(cluster, &setting).await?);
@@ -74,16 +67,9 @@ async fn measure_snapshot_install(cluster: &mut Cluster, setting: &str) -> Resul
     let address = cluster.nodes[new].client.clone();
     let leader = cluster.leader().await?;
     promptly("the new node has everything", INSTALL_TIMEOUT, async || {
-        let reply = cluster.nodes[leader]
-            .api()
-            .nodes(v1::NodesRequest {})
-            .await?
-            .into_inner();
+        let reply = cluster.nodes[leader].api().nodes(v1::NodesRequest {}).await?.into_inner();
         let node = reply.nodes.iter().find(|node| node.client_address == address);
-        let lag = node
-            .context("it is no member yet")?
-            .lag_entries
-            .context("its lag is not known")?;
+        let lag = node.context("it is no member yet")?.lag_entries.context("its lag is not known")?;
         ensure!(lag < 100, "{lag} entries behind");
         Ok(())
     })
@@ -99,11 +85,9 @@ async fn measure_snapshot_install(cluster: &mut Cluster, setting: &str) -> Resul
         Figure::new("installed in", seconds, " s").at_most(30.0),
         Figure::new("p99 of enqueues during it", during / before.max(0.001), "× before").at_most(2.0),
     ];
-    Ok(
-        Row::from_report("snapshot to a new node", setting, report, figures).with_remarks(format!(
-            "enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during"
-        )),
-    )
+    Ok(Row::from_report("snapshot to a new node", setting, report, figures).with_remarks(format!(
+        "enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during"
+    )))
 }
 
 /// Makes backups beside enqueues, and restores one.
@@ -128,11 +112,7 @@ pub(super) fn disk_bytes(folder: &Path) -> Result<f64> {
         let entry = entry?;
         // RocksDB may delete files meanwhile; skip them.
         let Ok(meta) = entry.metadata() else { continue };
-        bytes += if meta.is_dir() {
-            disk_bytes(&entry.path()).unwrap_or(0.0)
-        } else {
-            meta.len() as f64
-        };
+        bytes += if meta.is_dir() { disk_bytes(&entry.path()).unwrap_or(0.0) } else { meta.len() as f64 };
     }
     Ok(bytes)
 }

@@ -41,10 +41,7 @@ pub(super) async fn rows() -> Result<Vec<Row>> {
         cluster.start_and_wait(node).await?;
     }
     let seconds = begin.elapsed().as_secs_f64();
-    ensure!(
-        seconds < DURATION.as_secs_f64() - 1.0,
-        "the restarts took {seconds:.1} s, longer than tasks were due"
-    );
+    ensure!(seconds < DURATION.as_secs_f64() - 1.0, "the restarts took {seconds:.1} s, longer than tasks were due");
     let report = load.await.context("the load panicked")??;
     eprintln!("{report}");
     let latency = &report.latency;

@@ -46,12 +46,7 @@ pub enum Bound {
 impl Figure {
     /// Creates a figure without a target.
     pub fn new(name: &str, value: f64, unit: &'static str) -> Self {
-        Self {
-            name: name.to_owned(),
-            unit,
-            value,
-            bound: None,
-        }
+        Self { name: name.to_owned(), unit, value, bound: None }
     }
 
     /// Sets a lower bound.
@@ -88,9 +83,7 @@ impl Figure {
 
     fn format_measurement(&self) -> String {
         let Self { name, unit, value, .. } = self;
-        let miss = self
-            .miss_factor()
-            .map_or_else(String::new, |by| format!(" (**missed**, by {by:.2}×)"));
+        let miss = self.miss_factor().map_or_else(String::new, |by| format!(" (**missed**, by {by:.2}×)"));
         format!("{name} {}{unit}{miss}", format_number(*value))
     }
 }
@@ -159,12 +152,8 @@ impl Row {
         };
         let targets = join(self.figures.iter().map(Figure::format_target).collect());
         let measured = join(self.figures.iter().map(Figure::format_measurement).collect());
-        let foreign = self
-            .foreign_cores
-            .map_or_else(|| "-".to_owned(), |cores| format!("{cores:.2}"));
-        let Self {
-            what, setting, beside, ..
-        } = self;
+        let foreign = self.foreign_cores.map_or_else(|| "-".to_owned(), |cores| format!("{cores:.2}"));
+        let Self { what, setting, beside, .. } = self;
         format!("| {what} | {setting} | {targets} | {measured} | {beside} | {foreign} |")
     }
 }
@@ -183,21 +172,12 @@ mod tests {
         assert_eq!(Figure::new("p99", 50.0, " ms").at_most(50.0).miss_factor(), None);
         assert_eq!(Figure::new("peak", 1.0, " MiB").miss_factor(), None);
         let zero = Figure::new("rate", 0.0, "/s").at_least(1.0);
-        assert!(
-            zero.miss_factor().is_some_and(|by| by > 1e6),
-            "zero misses the target too"
-        );
+        assert!(zero.miss_factor().is_some_and(|by| by > 1e6), "zero misses the target too");
     }
 
     #[test]
     fn number_precision_depends_on_magnitude() {
-        let table = [
-            (0.123, "0.12"),
-            (12.34, "12.3"),
-            (123.4, "123"),
-            (1234.0, "1,234"),
-            (1_234_567.0, "1,234,567"),
-        ];
+        let table = [(0.123, "0.12"), (12.34, "12.3"), (123.4, "123"), (1234.0, "1,234"), (1_234_567.0, "1,234,567")];
         for (value, text) in table {
             assert_eq!(format_number(value), text);
         }

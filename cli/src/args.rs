@@ -89,11 +89,7 @@ pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Resu
     if has_effect || matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine) {
         return Ok(cli);
     }
-    let advice = if matches!(cli.verb, Next(_)) {
-        "--count sets the number of occurrences"
-    } else {
-        "leave it out"
-    };
+    let advice = if matches!(cli.verb, Next(_)) { "--count sets the number of occurrences" } else { "leave it out" };
     let problem = format!("-n (--namespace) has no effect on this command; {advice}\n");
     Err(clap::Error::raw(clap::error::ErrorKind::ArgumentConflict, problem))
 }
@@ -101,20 +97,14 @@ pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Resu
 /// The arguments that `enqueue -h` and `update -h` show.
 const COMMON_TASK_FLAGS: &[(&str, &str)] = &[
     ("id", "The task"),
-    (
-        name::ACTION_COMMAND,
-        "Program and arguments, after --; started without a shell",
-    ),
+    (name::ACTION_COMMAND, "Program and arguments, after --; started without a shell"),
     ("edit", "Edit the whole task in $EDITOR"),
     ("name", "A name, unique in its namespace"),
     (name::SCHEDULE_CRON, "Run by a cron expression: '0 3 * * *'"),
     (name::SCHEDULE_EVERY, "Run at an interval: 5m"),
     (name::SCHEDULE_AT, "Run once, at a time: 2027-03-01T09:00:00Z"),
     (name::SCHEDULE_IN, "Run once, after a delay: 1h30m"),
-    (
-        name::SCHEDULE_TZ,
-        "Time zone of the schedule: Europe/Zurich [default: UTC]",
-    ),
+    (name::SCHEDULE_TZ, "Time zone of the schedule: Europe/Zurich [default: UTC]"),
     (name::ACTION_HTTP, "Send a request instead of running a command"),
     (name::ACTION_ENV, "Set an environment variable"),
     ("policy.require", "Only on workers with this label: host=web1"),
@@ -158,14 +148,7 @@ pub(crate) struct GlobalOptions {
     )]
     pub(crate) output: Format,
     /// Namespace of names and new tasks [default: default; for lists: all]
-    #[arg(
-        long,
-        short,
-        global = true,
-        env = "SCHED_NAMESPACE",
-        hide_env_values = true,
-        value_name = "N"
-    )]
+    #[arg(long, short, global = true, env = "SCHED_NAMESPACE", hide_env_values = true, value_name = "N")]
     pub(crate) namespace: Option<String>,
     /// Time limit of a call, including retries [default: 5s; 60s for changes of members]
     #[arg(long, global = true, value_name = "D")]
@@ -417,10 +400,8 @@ pub(crate) struct TaskOrRunArg {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "The link works once, and only for a browser on this machine. It uses your own token.\n\n\
-                  Other browsers log in at https://NODE:7400/login, with a token from `schedcli token create`."
-)]
+#[command(after_help = "The link works once, and only for a browser on this machine. It uses your own token.\n\n\
+                  Other browsers log in at https://NODE:7400/login, with a token from `schedcli token create`.")]
 pub(crate) struct DashboardArgs {
     /// Port on this machine; 0 takes a free one
     #[arg(long, value_name = "N", default_value = "0", value_parser = parse_integer::<u16>)]

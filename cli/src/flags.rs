@@ -17,8 +17,7 @@ pub(crate) fn parse_key_value(text: &str) -> Result<(String, String), String> {
 
 /// Reads a whole number.
 pub(crate) fn parse_integer<T: std::str::FromStr>(text: &str) -> Result<T, String> {
-    text.parse()
-        .map_err(|_| format!("{text:?} is not a whole number within its bounds; expected for example 10"))
+    text.parse().map_err(|_| format!("{text:?} is not a whole number within its bounds; expected for example 10"))
 }
 
 /// Returns the flag of a field, without dashes; `command` has none and follows `--`.
@@ -47,21 +46,16 @@ fn flag_for_field(name: &str) -> Option<String> {
 
 /// Replaces field names by flags: at the start of a message, and in backticks within it.
 pub(crate) fn replace_fields_with_flags(message: &str) -> String {
-    let front = message
-        .split_once(": ")
-        .and_then(|(field, rest)| Some((flag_for_field(field)?, rest)));
+    let front = message.split_once(": ").and_then(|(field, rest)| Some((flag_for_field(field)?, rest)));
     let (front, rest) = match front {
         Some((flag, rest)) => (format!("{flag}: "), rest),
         None => (String::new(), message),
     };
-    let parts = rest
-        .split('`')
-        .enumerate()
-        .map(|(index, part)| match flag_for_field(part) {
-            Some(flag) if index % 2 == 1 => flag,
-            _ if index % 2 == 1 => format!("`{part}`"),
-            _ => part.to_owned(),
-        });
+    let parts = rest.split('`').enumerate().map(|(index, part)| match flag_for_field(part) {
+        Some(flag) if index % 2 == 1 => flag,
+        _ if index % 2 == 1 => format!("`{part}`"),
+        _ => part.to_owned(),
+    });
     front + &parts.collect::<String>()
 }
 
@@ -73,11 +67,9 @@ pub(crate) fn usage_error(reject: Rejection) -> CliError {
 /// Returns the mistake in a field of a request, whose flag has its name.
 pub(crate) fn request_field_usage_error(reject: Rejection) -> CliError {
     match reject {
-        Rejection::Invalid { field, problem } => CliError::Usage(format!(
-            "--{}: {}",
-            flag_name(&field),
-            replace_fields_with_flags(&problem)
-        )),
+        Rejection::Invalid { field, problem } => {
+            CliError::Usage(format!("--{}: {}", flag_name(&field), replace_fields_with_flags(&problem)))
+        }
         reject => usage_error(reject),
     }
 }
@@ -117,9 +109,7 @@ fn build_arg(field: &'static Field) -> Arg {
     let arg = arg.allow_negative_numbers(true);
     match &field.form {
         ValueKind::Word(words) => arg.value_parser(PossibleValuesParser::new(
-            words
-                .iter()
-                .map(|(word, meaning)| PossibleValue::new(word).help(*meaning)),
+            words.iter().map(|(word, meaning)| PossibleValue::new(word).help(*meaning)),
         )),
         form if form.is_list() => arg.action(ArgAction::Append),
         _ => arg,
@@ -182,23 +172,9 @@ impl FromArgMatches for TaskFlags {
 pub(crate) struct RecurrenceFlags(pub(crate) Document);
 
 fn is_recurrence_field(field: &Field) -> bool {
-    const RECURRENCE_FLAGS: [&str; 11] = [
-        "every",
-        "anchor",
-        "cron",
-        "rrule",
-        "dtstart",
-        "rdate",
-        "exdate",
-        "tz",
-        "dst",
-        "calendars",
-        "on_closed",
-    ];
-    field
-        .name
-        .strip_prefix("schedule.")
-        .is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
+    const RECURRENCE_FLAGS: [&str; 11] =
+        ["every", "anchor", "cron", "rrule", "dtstart", "rdate", "exdate", "tz", "dst", "calendars", "on_closed"];
+    field.name.strip_prefix("schedule.").is_some_and(|name| RECURRENCE_FLAGS.contains(&name))
 }
 
 impl Args for RecurrenceFlags {

@@ -40,11 +40,8 @@ pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<S
         return Some("did you mean `schednode restore FILE --data-dir FOLDER`?".to_owned());
     }
     if let Some(at) = words.iter().position(|word| word == "--cron") {
-        let fields: Vec<&str> = words[at + 1..]
-            .iter()
-            .take_while(|word| !word.starts_with('-'))
-            .map(String::as_str)
-            .collect();
+        let fields: Vec<&str> =
+            words[at + 1..].iter().take_while(|word| !word.starts_with('-')).map(String::as_str).collect();
         if (5..=7).contains(&fields.len()) {
             return Some(format!("quote the expression: --cron '{}'", fields.join(" ")));
         }
@@ -72,33 +69,13 @@ mod tests {
     fn common_mistakes_get_advice() {
         for (line, unexpected, advice) in [
             ("trigger backup", None, Some("did you mean `schedcli run`?")),
-            (
-                "cluster restore f",
-                None,
-                Some("did you mean `schednode restore FILE --data-dir FOLDER`?"),
-            ),
+            ("cluster restore f", None, Some("did you mean `schednode restore FILE --data-dir FOLDER`?")),
             ("disable backup", None, Some("did you mean `schedcli pause`?")),
-            (
-                "enqueue --cron 0 3 * * * -- /bin/date",
-                Some("3"),
-                Some("quote the expression: --cron '0 3 * * *'"),
-            ),
+            ("enqueue --cron 0 3 * * * -- /bin/date", Some("3"), Some("quote the expression: --cron '0 3 * * *'")),
             ("next --cron 0_3_*_*_* --count 100000", None, None),
-            (
-                "enqueue --dir /srv /bin/date -u",
-                Some("/bin/date"),
-                Some("put -- before the command: -- /bin/date -u"),
-            ),
-            (
-                "enqueue --every 5m echo hi",
-                Some("echo"),
-                Some("put -- before the command: -- echo hi"),
-            ),
-            (
-                "list --watch",
-                Some("--watch"),
-                Some("`watch schedcli list` shows it again and again"),
-            ),
+            ("enqueue --dir /srv /bin/date -u", Some("/bin/date"), Some("put -- before the command: -- /bin/date -u")),
+            ("enqueue --every 5m echo hi", Some("echo"), Some("put -- before the command: -- echo hi")),
+            ("list --watch", Some("--watch"), Some("`watch schedcli list` shows it again and again")),
             ("enqueue --nonsense -- /bin/date", Some("--nonsense"), None),
             ("", None, None),
         ] {

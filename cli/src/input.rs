@@ -14,22 +14,12 @@ pub(crate) fn read_file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String
 /// it is too large.
 pub(crate) fn read_file_or_stdin(file: &Path, bytes_max: usize) -> Result<(String, Vec<u8>), CliError> {
     let is_stdin = file.as_os_str() == "-";
-    let name = if is_stdin {
-        "standard input".to_owned()
-    } else {
-        file.display().to_string()
-    };
+    let name = if is_stdin { "standard input".to_owned() } else { file.display().to_string() };
     let problem = |error: std::io::Error| CliError::Usage(format!("{name}: {error}"));
-    let source: Box<dyn Read> = if is_stdin {
-        Box::new(std::io::stdin())
-    } else {
-        Box::new(std::fs::File::open(file).map_err(problem)?)
-    };
+    let source: Box<dyn Read> =
+        if is_stdin { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(file).map_err(problem)?) };
     let mut bytes = Vec::new();
-    source
-        .take(bytes_max as u64 + 1)
-        .read_to_end(&mut bytes)
-        .map_err(problem)?;
+    source.take(bytes_max as u64 + 1).read_to_end(&mut bytes).map_err(problem)?;
     Ok((name, bytes))
 }
 

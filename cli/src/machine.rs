@@ -20,13 +20,8 @@ use tempfile::NamedTempFile;
 
 /// The variable with a folder that stands for `/`.
 const ROOT_VARIABLE: &str = "SCHED_IMPORT_ROOT";
-pub(crate) const CRONTAB_PATHS: [&str; 5] = [
-    "etc/crontab",
-    "etc/cron.d",
-    "var/spool/cron",
-    "var/spool/cron/crontabs",
-    "var/spool/cron/tabs",
-];
+pub(crate) const CRONTAB_PATHS: [&str; 5] =
+    ["etc/crontab", "etc/cron.d", "var/spool/cron", "var/spool/cron/crontabs", "var/spool/cron/tabs"];
 const UNIT_PATHS: [&str; 5] = [
     "etc/systemd/system",
     "run/systemd/system",
@@ -147,10 +142,7 @@ fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
 /// Returns `User` of a service, which may be empty. systemd also knows the drop-ins of generators and of `systemctl set-property`.
 pub(crate) fn user_of_service(service: &str) -> Result<Option<String>, CliError> {
     let shown = systemctl(&["show", "--property=User", "--", service])?;
-    Ok(shown
-        .lines()
-        .find_map(|line| line.strip_prefix("User="))
-        .map(str::to_owned))
+    Ok(shown.lines().find_map(|line| line.strip_prefix("User=")).map(str::to_owned))
 }
 
 /// The state of a timer. Its times have whole seconds.
@@ -229,9 +221,7 @@ pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliEr
 pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
     match origin {
         Origin::CronLine { .. } if is_switched_off(origin, task)? => Ok(()),
-        Origin::CronLine {
-            path, numbers, command, ..
-        } => {
+        Origin::CronLine { path, numbers, command, .. } => {
             let mut crontab = read_crontab(path)?;
             for number in numbers {
                 let marked = mark_line(&crontab, *number, command, &take_over_marker(task));
@@ -267,8 +257,7 @@ fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
         // systemd ignores a stamp in the future.
         let time = UNIX_EPOCH + Duration::from_millis(handled_until.min(now()).as_millis().unsigned_abs());
         let file = fs::create_dir_all(stamp.parent().unwrap_or(&stamp)).and_then(|()| File::create(&stamp));
-        file.and_then(|file| file.set_modified(time))
-            .map_err(file_error(&stamp))?;
+        file.and_then(|file| file.set_modified(time)).map_err(file_error(&stamp))?;
         write_drop_in(unit, "[Timer]\nPersistent=true\n")?;
         systemctl(&["start", "--", unit])?;
     }

@@ -89,11 +89,7 @@ impl TerminalFilter {
 
     /// Returns the rest at the end of the input.
     pub(crate) fn finish(&mut self) -> &'static str {
-        if std::mem::take(&mut self.rest).is_empty() {
-            ""
-        } else {
-            "\u{fffd}"
-        }
+        if std::mem::take(&mut self.rest).is_empty() { "" } else { "\u{fffd}" }
     }
 }
 
@@ -117,10 +113,7 @@ mod tests {
     #[test]
     fn terminal_filter_escapes_control_sequences() {
         let mut filter = TerminalFilter::default();
-        assert_eq!(
-            filter.filter_chunk(b"a\tb\n\x1b]0;title\x07"),
-            "a\tb\n\\u{1b}]0;title\\u{7}"
-        );
+        assert_eq!(filter.filter_chunk(b"a\tb\n\x1b]0;title\x07"), "a\tb\n\\u{1b}]0;title\\u{7}");
         assert_eq!(filter.filter_chunk(b"over\rwrite"), "over\\rwrite");
     }
 
@@ -128,11 +121,7 @@ mod tests {
     fn characters_split_across_chunks_are_reassembled() {
         let mut filter = TerminalFilter::default();
         let text = "ä漢😀";
-        let shown: String = text
-            .as_bytes()
-            .chunks(1)
-            .map(|byte| filter.filter_chunk(byte))
-            .collect();
+        let shown: String = text.as_bytes().chunks(1).map(|byte| filter.filter_chunk(byte)).collect();
         assert_eq!(shown, text);
         assert_eq!(filter.filter_chunk(b"\xff!\xe6"), "\u{fffd}!");
         assert_eq!(filter.finish(), "\u{fffd}");

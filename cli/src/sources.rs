@@ -32,17 +32,10 @@ const UNKNOWN_AUTHOR: u32 = u32::MAX;
 
 /// Reads the files of an import. `dialect` is the cron of this machine.
 pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliError> {
-    let mut reader = Reader {
-        args,
-        dialect,
-        left: TOTAL_FILE_BYTES_MAX,
-        shares: BTreeMap::new(),
-    };
+    let mut reader = Reader { args, dialect, left: TOTAL_FILE_BYTES_MAX, shares: BTreeMap::new() };
     if !reader.has_users() && (args.user.is_some() || args.is_of_system) {
         let flag = if args.is_of_system { "--system" } else { "--user" };
-        return Err(CliError::Usage(format!(
-            "{flag}: means something only for crontabs and systemd"
-        )));
+        return Err(CliError::Usage(format!("{flag}: means something only for crontabs and systemd")));
     }
     let mut files = Vec::new();
     for path in machine::source_paths(args)? {
@@ -84,17 +77,13 @@ impl Reader<'_> {
         }
         let (mut found, mut left) = (Vec::new(), ENTRIES_MAX);
         let Err(error) = walk(self.args.system, path, 1, &mut found, &mut left) else {
-            return found
-                .iter()
-                .map(|path| self.read_file(&self.with_place(path)))
-                .collect();
+            return found.iter().map(|path| self.read_file(&self.with_place(path))).collect();
         };
         let all = self.with_place(&path.join("*"));
         match self.find_owner(&all)? {
-            Some(owner) if self.args.system == SourceSystem::Systemd => Ok(vec![File {
-                owner: Some(owner.name),
-                ..self.decode_or_refuse(&all, Err(error))
-            }]),
+            Some(owner) if self.args.system == SourceSystem::Systemd => {
+                Ok(vec![File { owner: Some(owner.name), ..self.decode_or_refuse(&all, Err(error)) }])
+            }
             _ => Err(path_error(path)(error)),
         }
     }
@@ -122,11 +111,7 @@ impl Reader<'_> {
         let is_empty =
             system == SourceSystem::Systemd && (is_unit_link(&path.to_string_lossy()) || is_empty_unit(path));
         let source = |open: &dyn Fn() -> io::Result<std::fs::File>| -> io::Result<Box<dyn Read>> {
-            Ok(if is_empty {
-                Box::new(io::empty())
-            } else {
-                Box::new(open()?)
-            })
+            Ok(if is_empty { Box::new(io::empty()) } else { Box::new(open()?) })
         };
         let Some(Owner { name, author }) = self.find_owner(path)? else {
             let bytes = source(&|| open_regular(path)).and_then(|file| self.read_counted(file));
@@ -134,10 +119,7 @@ impl Reader<'_> {
         };
         let share = self.shares.entry(name.clone()).or_insert(USER_FILE_BYTES_MAX);
         let bytes = source(&|| open_file_of_user(path, author)).and_then(|file| read_share(file, share));
-        Ok(File {
-            owner: Some(name),
-            ..self.decode_or_refuse(path, bytes)
-        })
+        Ok(File { owner: Some(name), ..self.decode_or_refuse(path, bytes) })
     }
 
     /// Returns the user whose file a path is, or `None` for a file of the system.
@@ -146,9 +128,7 @@ impl Reader<'_> {
         let name = match (&self.args.user, author) {
             (Some(user), _) => Some(user.clone()),
             (None, Some(UNKNOWN_AUTHOR)) => {
-                return Err(CliError::Usage(format!(
-                    "{text}: a folder above it has just been moved"
-                )));
+                return Err(CliError::Usage(format!("{text}: a folder above it has just been moved")));
             }
             // In a copy from another machine, the same id can be that of another account.
             (None, Some(author)) => Some(find_user_at_home(path, author).ok_or_else(|| {
@@ -185,10 +165,7 @@ impl Reader<'_> {
         };
         let file = self.decode_or_refuse(path, bytes);
         let ignored = why.map(|why| format!("is in a file that the cron there ignores: {why}"));
-        Ok(File {
-            refusal: file.refusal.clone().or(ignored),
-            ..file
-        })
+        Ok(File { refusal: file.refusal.clone().or(ignored), ..file })
     }
 
     /// Reads a file of the system.
@@ -196,9 +173,7 @@ impl Reader<'_> {
         let mut bytes = Vec::new();
         source.take(self.left + 1).read_to_end(&mut bytes)?;
         self.left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
-            io::Error::other(format!(
-                "with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"
-            ))
+            io::Error::other(format!("with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"))
         })?;
         match decode_text_with_bom(&bytes).contains(&0) {
             true => Err(io::Error::other("is not UTF-8 text")),
@@ -250,13 +225,10 @@ fn find_author(path: &Path) -> Option<u32> {
             let folder = step.parent().and_then(|folder| folder.metadata().ok());
             *step != way || folder.is_some_and(|folder| folder.mode() & 0o002 != 0 || folder.mode() & 0o1020 == 0o020)
         };
-        let owners = way
-            .ancestors()
-            .filter(decides)
-            .filter_map(|step| match step.symlink_metadata() {
-                Ok(of) => Some(of.uid()),
-                Err(_) => (step != way).then_some(UNKNOWN_AUTHOR),
-            });
+        let owners = way.ancestors().filter(decides).filter_map(|step| match step.symlink_metadata() {
+            Ok(of) => Some(of.uid()),
+            Err(_) => (step != way).then_some(UNKNOWN_AUTHOR),
+        });
         owners.filter(|uid| !trusted.contains(&Some(*uid))).last()
     })
 }
@@ -264,15 +236,13 @@ fn find_author(path: &Path) -> Option<u32> {
 /// Whether only root and this user can change where a path leads, through all its links.
 fn is_fixed(path: &Path, links_left: usize) -> bool {
     let mut steps = path.ancestors().filter(|step| !step.as_os_str().is_empty());
-    steps.all(
-        |step| match (step.symlink_metadata(), step.read_link(), step.parent()) {
-            (Ok(of), ..) if of.uid() != 0 && of.uid() != Uid::effective().as_raw() => false,
-            (Ok(_), Ok(target), Some(folder)) => links_left > 0 && is_fixed(&folder.join(target), links_left - 1),
-            // In a sticky folder, only the owner of an entry can replace it.
-            (Ok(of), ..) => of.mode() & 0o022 == 0 || (of.is_dir() && of.mode() & 0o1000 != 0),
-            (Err(_), ..) => false,
-        },
-    )
+    steps.all(|step| match (step.symlink_metadata(), step.read_link(), step.parent()) {
+        (Ok(of), ..) if of.uid() != 0 && of.uid() != Uid::effective().as_raw() => false,
+        (Ok(_), Ok(target), Some(folder)) => links_left > 0 && is_fixed(&folder.join(target), links_left - 1),
+        // In a sticky folder, only the owner of an entry can replace it.
+        (Ok(of), ..) => of.mode() & 0o022 == 0 || (of.is_dir() && of.mode() & 0o1000 != 0),
+        (Err(_), ..) => false,
+    })
 }
 
 /// Returns the name of an account, if the path is in its home.
@@ -285,13 +255,9 @@ fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
 /// Opens a file whose content becomes a task of a user, who can then read it. So no link may lead to the private file of another.
 fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::File> {
     let file = open_regular(path)?;
-    let is_other_home = |step: &Path| {
-        step.symlink_metadata()
-            .is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author)
-    };
-    let mut below_author = path
-        .ancestors()
-        .take_while(|step| step.symlink_metadata().is_ok_and(|of| Some(of.uid()) != author));
+    let is_other_home = |step: &Path| step.symlink_metadata().is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author);
+    let mut below_author =
+        path.ancestors().take_while(|step| step.symlink_metadata().is_ok_and(|of| Some(of.uid()) != author));
     if author.is_some() && below_author.any(is_other_home) {
         return Err(io::Error::other("belongs to another user than the home around it"));
     }
@@ -302,11 +268,7 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
     };
     let is_public = || -> io::Result<bool> {
         let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
-        let is_open = |folder: &Path| {
-            folder
-                .symlink_metadata()
-                .is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0)
-        };
+        let is_open = |folder: &Path| folder.symlink_metadata().is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0);
         // A file of another mount namespace has a path that means another file here.
         let (of, here) = (file.metadata()?, target.metadata()?);
         let is_same = (of.dev(), of.ino()) == (here.dev(), here.ino());
@@ -392,13 +354,10 @@ fn real_path(path: &Path) -> Option<PathBuf> {
 fn path_on_this_machine(path: &Path) -> Option<PathBuf> {
     let real = real_path(path).filter(|_| find_author(&path.with_file_name("*")).is_none())?;
     let name = real.file_name()?;
-    machine::CRONTAB_PATHS
-        .map(machine::resolve)
-        .into_iter()
-        .find_map(|own| {
-            let own = if own.is_dir() { own.join(name) } else { own };
-            (real_path(&own)? == real).then_some(own)
-        })
+    machine::CRONTAB_PATHS.map(machine::resolve).into_iter().find_map(|own| {
+        let own = if own.is_dir() { own.join(name) } else { own };
+        (real_path(&own)? == real).then_some(own)
+    })
 }
 
 /// Returns why a cron refuses a crontab of this machine. `tests/import/owners.sh` compares these rules with the real programs.
@@ -406,10 +365,8 @@ fn find_cron_refusal(path: &Path, opened: &std::fs::File, dialect: Dialect) -> i
     let (link, file) = (path.symlink_metadata()?, opened.metadata()?);
     let (root, mode) = (machine::resolve("").metadata()?.uid(), file.mode() & 0o7777);
     let (is_debian, is_cronie) = (dialect == Dialect::Debian, dialect == Dialect::Cronie);
-    let cronie_refuses_mode = (
-        is_cronie && mode & 0o7533 != 0o400,
-        "its mode allows more than 0644, or less than 0400",
-    );
+    let cronie_refuses_mode =
+        (is_cronie && mode & 0o7533 != 0o400, "its mode allows more than 0644, or less than 0400");
     let rules = match CrontabPlace::of(&path.to_string_lossy()) {
         CrontabPlace::Spool(name) => {
             let user = User::from_name(name)?.map(|user| user.uid.as_raw());
@@ -419,19 +376,13 @@ fn find_cron_refusal(path: &Path, opened: &std::fs::File, dialect: Dialect) -> i
                 (!is_cronie && !is_in_crontabs, "it reads only the folder crontabs"),
                 (user.is_none(), "no user has its name"),
                 (!is_of_user && file.uid() != root, "it has the wrong owner"),
-                (
-                    is_debian && (mode != 0o600 || link.is_symlink()),
-                    "its mode is not 0600",
-                ),
+                (is_debian && (mode != 0o600 || link.is_symlink()), "its mode is not 0600"),
                 cronie_refuses_mode,
                 ((is_debian || is_cronie) && file.nlink() != 1, "it has a second name"),
             ]
         }
         CrontabPlace::System | CrontabPlace::Unknown => vec![
-            (
-                file.uid() != root || (is_debian && link.uid() != root),
-                "root does not own it",
-            ),
+            (file.uid() != root || (is_debian && link.uid() != root), "root does not own it"),
             (mode & 0o022 != 0, "its group or others may write it"),
             cronie_refuses_mode,
         ],
@@ -478,10 +429,7 @@ mod tests {
 
     #[test]
     fn drop_ins_in_a_linked_folder_are_read() {
-        let (folder, other) = (
-            tempfile::tempdir().expect("a folder"),
-            tempfile::tempdir().expect("a folder"),
-        );
+        let (folder, other) = (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
         std::fs::write(other.path().join("user.conf"), "a").expect("written");
         std::os::unix::fs::symlink(other.path(), folder.path().join("a.service.d")).expect("a link");
         let files = read(SourceSystem::Systemd, &[folder.path().to_owned()]).expect("readable");
@@ -496,10 +444,7 @@ mod tests {
             std::os::unix::fs::symlink(target, folder.path().join(link)).expect("a link");
         }
         let files = read(SourceSystem::Systemd, &[folder.path().to_owned()]).expect("readable");
-        assert_eq!(
-            files.iter().map(|file| file.text.as_str()).collect::<Vec<_>>(),
-            ["", ""]
-        );
+        assert_eq!(files.iter().map(|file| file.text.as_str()).collect::<Vec<_>>(), ["", ""]);
     }
 
     #[test]

@@ -17,29 +17,19 @@ pub(crate) struct Table {
 impl Table {
     /// Begins a table with these columns.
     pub(crate) fn new(header: &[&'static str]) -> Self {
-        Self {
-            header: header.to_vec(),
-            rows: Vec::new(),
-        }
+        Self { header: header.to_vec(), rows: Vec::new() }
     }
 
     /// Adds a row.
     pub(crate) fn add_row(&mut self, cells: impl IntoIterator<Item = String>) {
-        let cells = cells
-            .into_iter()
-            .map(|cell| shortened_to(&escape_line(&cell), CELL_CHARS_MAX))
-            .collect();
+        let cells = cells.into_iter().map(|cell| shortened_to(&escape_line(&cell), CELL_CHARS_MAX)).collect();
         self.rows.push(cells);
     }
 
     /// Returns the text, one line per row.
     pub(crate) fn render(&self) -> String {
         let width_of = |column: usize| {
-            let cells = self
-                .rows
-                .iter()
-                .filter_map(|row| row.get(column))
-                .map(|cell| cell.width());
+            let cells = self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.width());
             cells.chain([self.header[column].len()]).max().unwrap_or(0)
         };
         let widths: Vec<usize> = (0..self.header.len()).map(width_of).collect();

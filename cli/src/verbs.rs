@@ -155,35 +155,19 @@ fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<St
 async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<(), CliError> {
     use ClusterVerb::{Demote, Promote, Remove, Replace};
     if matches!(verb, Verb::Cluster(Promote(_) | Demote(_) | Remove(_) | Replace(_))) {
-        global
-            .deadline
-            .get_or_insert_with(|| MEMBERS_DEADLINE_DEFAULT.to_owned());
+        global.deadline.get_or_insert_with(|| MEMBERS_DEADLINE_DEFAULT.to_owned());
     }
     let options = client_options(&global)?;
     let is_local = global.endpoint.iter().all(|endpoint| is_loopback(endpoint.trim()));
-    let find = if is_local {
-        Credentials::find_or_create
-    } else {
-        Credentials::find
-    };
+    let find = if is_local { Credentials::find_or_create } else { Credentials::find };
     let credentials = find(&env_var, global.context.as_deref()).map_err(ClientError::from)?;
     let mut client = Client::builder().options(options).credentials(credentials.clone());
     if let Some(endpoints) = endpoints(&global, &credentials) {
         client = client.endpoints(endpoints);
     }
-    let cluster = CommandContext {
-        client: client.build()?,
-        credentials,
-        global,
-    };
+    let cluster = CommandContext { client: client.build()?, credentials, global };
     let is_other_cluster = |error: &ClientError| {
-        matches!(
-            error,
-            ClientError::Untrusted {
-                reason: UntrustedServerError::Cluster { .. },
-                ..
-            }
-        )
+        matches!(error, ClientError::Untrusted { reason: UntrustedServerError::Cluster { .. }, .. })
     };
     match execute_on_cluster(&cluster, verb, options.deadline).await {
         Err(CliError::Client(error)) if matches!(*error, ClientError::Refused(_)) => {
@@ -228,11 +212,7 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
 
 /// Names other namespaces that have a task of this name. It reads one page, which has only tasks that the caller may see.
 async fn suggest_namespace(cluster: &CommandContext, name: &str) -> Option<String> {
-    let request = v1::ListTasksRequest {
-        name: name.to_owned(),
-        limit: PAGE_ITEMS,
-        ..Default::default()
-    };
+    let request = v1::ListTasksRequest { name: name.to_owned(), limit: PAGE_ITEMS, ..Default::default() };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
     let mut flags: Vec<String> = tasks
         .into_iter()
@@ -415,10 +395,7 @@ impl CommandContext {
             return Ok(to_core_run_id(id));
         }
         let states: Vec<String> = states.iter().map(|state| State(*state).to_string()).collect();
-        output::print_message(&format!(
-            "schedcli: task {word} has no run that is {}",
-            states.join(" or ")
-        ));
+        output::print_message(&format!("schedcli: task {word} has no run that is {}", states.join(" or ")));
         Err(CliError::AlreadyReported(NOT_FOUND))
     }
 }
@@ -449,9 +426,7 @@ fn parse_time_zone_flag(tz: Option<&str>) -> Result<Option<TimeZone>, CliError> 
 /// Returns the zone that `--tz` names.
 fn find_zone(zones: &SystemZones, name: &str) -> Result<TimeZone, CliError> {
     zones.zone(name).ok_or_else(|| {
-        CliError::Usage(format!(
-            "--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"
-        ))
+        CliError::Usage(format!("--tz: {name:?} is not a known time zone; expected an IANA name such as Europe/Zurich"))
     })
 }
 
@@ -493,10 +468,7 @@ async fn fetch_list<R: PagedRpc>(
     paging: &Paging,
     keep: impl Fn(&R::Item) -> bool,
 ) -> Result<Vec<R::Item>, ClientError> {
-    let page = Page {
-        limit: paging.limit,
-        ..Page::default()
-    };
+    let page = Page { limit: paging.limit, ..Page::default() };
     let (list, cursor) = cluster.client.list(request, page, keep).await?;
     if !cursor.is_empty() {
         output::print_message("there are more; --limit 0 shows all");
@@ -516,21 +488,13 @@ async fn newest_runs(
         states: states.iter().map(|state| (*state).into()).collect(),
         ..Default::default()
     };
-    let page = Page {
-        limit,
-        ..Page::default()
-    };
+    let page = Page { limit, ..Page::default() };
     Ok(client.list(request, page, |_| true).await?.0)
 }
 
 /// Returns the context for reading task documents and flags.
 fn document_context<'a>(zones: &'a SystemZones, folder: &'a Path, namespace: &'a str) -> Context<'a> {
-    Context {
-        zones,
-        now: time::now(),
-        namespace,
-        folder,
-    }
+    Context { zones, now: time::now(), namespace, folder }
 }
 
 fn current_folder() -> Result<PathBuf, CliError> {

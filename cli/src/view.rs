@@ -29,11 +29,7 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "RESULT"]);
     for AppliedTaskView { task, result, note } in list {
         let (name, next) = (or_dash(task.name.as_deref()), format_handle_next_run(task));
-        let id = if task.id == 0 {
-            "-".to_owned()
-        } else {
-            task.id.to_string()
-        };
+        let id = if task.id == 0 { "-".to_owned() } else { task.id.to_string() };
         let note = note
             .as_ref()
             .map(|note| format!("; {}", time::localize_instants(note, &task.time_zone)))
@@ -105,16 +101,8 @@ pub(crate) fn format_task_table(tasks: &[TaskView], is_wide: bool) -> String {
             or_dash(task.name.as_ref().or(task.job_title.as_ref())),
             format_task_state(task),
             or_dash(task.last),
-            if is_wide {
-                or_dash(task.next_run)
-            } else {
-                or_dash(format_next_run(task))
-            },
-            if is_wide {
-                task.schedule.clone()
-            } else {
-                time::localize_instants(&task.schedule, &task.time_zone)
-            },
+            if is_wide { or_dash(task.next_run) } else { or_dash(format_next_run(task)) },
+            if is_wide { task.schedule.clone() } else { time::localize_instants(&task.schedule, &task.time_zone) },
             task.action.clone(),
         ];
         if has_namespaces {
@@ -141,15 +129,9 @@ pub(crate) fn format_key_values(pairs: &[(&str, Option<String>)]) -> String {
 /// Shows one task.
 pub(crate) fn task_details(details: &TaskDetails) -> String {
     let task = &details.task;
-    let labels: Vec<_> = task
-        .labels
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
+    let labels: Vec<_> = task.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let pause = task.pause.as_ref().map(|pause| {
-        let until = format_in_task_zone(task, pause.until)
-            .map(|until| format!(" until {until}"))
-            .unwrap_or_default();
+        let until = format_in_task_zone(task, pause.until).map(|until| format!(" until {until}")).unwrap_or_default();
         let since = format_in_task_zone(task, Some(pause.since)).unwrap_or_default();
         format!("since {since}{until} {}", pause.note)
     });
@@ -165,10 +147,7 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
         ("namespace", some(&task.namespace)),
         ("state", Some(format_task_state(task))),
         ("paused", pause),
-        (
-            "schedule",
-            Some(time::localize_instants(&task.schedule, &task.time_zone)),
-        ),
+        ("schedule", Some(time::localize_instants(&task.schedule, &task.time_zone))),
         ("time zone", some(&task.time_zone)),
         ("next run", format_next_run(task)),
         ("searched again", format_in_task_zone(task, task.searched_again_at)),
@@ -213,31 +192,8 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
 
 /// Fields of a document that its task's schedule and action, each in one line, do not show.
 const EXTRA_FIELDS: [(&str, &[&str]); 2] = [
-    (
-        "schedule",
-        &[
-            "not_before",
-            "until",
-            "expires",
-            "count",
-            "jitter",
-            "calendars",
-            "on_closed",
-        ],
-    ),
-    (
-        "action",
-        &[
-            "payload",
-            "dir",
-            "env",
-            "secret_env",
-            "user",
-            "header",
-            "secret_header",
-            "secret_input",
-        ],
-    ),
+    ("schedule", &["not_before", "until", "expires", "count", "jitter", "calendars", "on_closed"]),
+    ("action", &["payload", "dir", "env", "secret_env", "user", "header", "secret_header", "secret_input"]),
 ];
 
 /// Lists the fields that a task states besides its schedule and action, each under its name in a document, and the policies that the
@@ -258,10 +214,7 @@ fn format_extra_fields(details: &TaskDetails) -> String {
         text.push_str(&format_section(part, pairs));
     }
     let declared = serde_json::from_str::<serde_json::Map<_, _>>(document.text(name::PARAMS).unwrap_or_default());
-    let params = declared
-        .into_iter()
-        .flatten()
-        .map(|(name, spec)| (name, spec.to_string()));
+    let params = declared.into_iter().flatten().map(|(name, spec)| (name, spec.to_string()));
     text.push_str(&format_section("parameters", params.collect()));
     let mut policies = present_fields(document, |name| name.starts_with("policy."));
     for (name, value) in &details.policy_defaults {
@@ -278,9 +231,7 @@ fn format_extra_fields(details: &TaskDetails) -> String {
 
 /// Returns the names and values of the fields that pass and that a document has.
 fn present_fields(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
-    let wanted = fields()
-        .iter()
-        .filter(|field| is_wanted(&field.name) && document.has(&field.name));
+    let wanted = fields().iter().filter(|field| is_wanted(&field.name) && document.has(&field.name));
     let pair = |name: &str| {
         let shown: Vec<String> = document.list(name).iter().map(|item| mask_secret(name, item)).collect();
         let title = name.rsplit('.').next().unwrap_or_default().replace('_', " ");
@@ -307,10 +258,7 @@ fn format_section(title: &str, pairs: Vec<(String, String)>) -> String {
     if pairs.is_empty() {
         return String::new();
     }
-    let pairs: Vec<_> = pairs
-        .iter()
-        .map(|(name, text)| (name.as_str(), Some(text.clone())))
-        .collect();
+    let pairs: Vec<_> = pairs.iter().map(|(name, text)| (name.as_str(), Some(text.clone()))).collect();
     format!("\n{title}\n{}", format_key_values(&pairs))
 }
 

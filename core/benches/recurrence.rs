@@ -27,11 +27,7 @@ const RULES: [(&str, &str, u128); 27] = [
     ("FREQ=DAILY;BYHOUR=9,12,17;BYMINUTE=0,30;BYSECOND=0", "UTC", 1_000),
     ("FREQ=YEARLY;BYEASTER=0", "UTC", 10_000),
     ("FREQ=SECONDLY", "UTC", 1_000),
-    (
-        "FREQ=SECONDLY;INTERVAL=7;BYHOUR=3;BYMINUTE=5;BYSECOND=43",
-        "UTC",
-        10_000,
-    ),
+    ("FREQ=SECONDLY;INTERVAL=7;BYHOUR=3;BYMINUTE=5;BYSECOND=43", "UTC", 10_000),
     ("FREQ=MINUTELY;BYDAY=MO;BYHOUR=9", "UTC", 1_000),
     ("FREQ=WEEKLY;INTERVAL=2;BYDAY=MO,WE,FR", "UTC", 1_000),
     ("FREQ=MONTHLY;BYDAY=MO,TU,WE,TH,FR;BYSETPOS=-1", "UTC", 1_000),
@@ -49,36 +45,16 @@ const RULES: [(&str, &str, u128); 27] = [
     // Expensive rules.
     ("FREQ=YEARLY;BYEASTER=-14;BYMONTHDAY=8;BYMONTH=3", "UTC", 10_000_000),
     ("FREQ=DAILY;INTERVAL=365;BYMONTH=2;BYMONTHDAY=29", "UTC", 10_000_000),
-    (
-        "FREQ=SECONDLY;INTERVAL=65535;BYSECOND=1;BYMINUTE=1;BYHOUR=1",
-        "UTC",
-        10_000_000,
-    ),
-    (
-        "FREQ=SECONDLY;INTERVAL=86399;BYHOUR=1,2,3;BYDAY=MO;BYMONTHDAY=29;BYMONTH=2",
-        "UTC",
-        10_000_000,
-    ),
+    ("FREQ=SECONDLY;INTERVAL=65535;BYSECOND=1;BYMINUTE=1;BYHOUR=1", "UTC", 10_000_000),
+    ("FREQ=SECONDLY;INTERVAL=86399;BYHOUR=1,2,3;BYDAY=MO;BYMONTHDAY=29;BYMONTH=2", "UTC", 10_000_000),
     ("FREQ=DAILY;INTERVAL=65535;BYDAY=MO", "UTC", 10_000_000),
-    (
-        "FREQ=SECONDLY;INTERVAL=999983;BYSECOND=1;BYMINUTE=1;BYHOUR=1",
-        "Europe/Zurich",
-        10_000_000,
-    ),
-    (
-        "FREQ=WEEKLY;INTERVAL=53;BYDAY=MO;BYMONTH=2;BYMONTHDAY=29",
-        "UTC",
-        10_000_000,
-    ),
+    ("FREQ=SECONDLY;INTERVAL=999983;BYSECOND=1;BYMINUTE=1;BYHOUR=1", "Europe/Zurich", 10_000_000),
+    ("FREQ=WEEKLY;INTERVAL=53;BYDAY=MO;BYMONTH=2;BYMONTHDAY=29", "UTC", 10_000_000),
 ];
 
 fn schedule(rule: &str, zone: &str, dtstart: &str) -> Schedule {
     match rule.strip_prefix("cron ") {
-        Some(expr) => Schedule::Cron {
-            expr: expr.to_owned(),
-            zone: zone.to_owned(),
-            dst: DstPolicy::Shift,
-        },
+        Some(expr) => Schedule::Cron { expr: expr.to_owned(), zone: zone.to_owned(), dst: DstPolicy::Shift },
         None => Schedule::Rrule {
             rules: vec![rule.to_owned()],
             dtstart: dtstart.parse().expect("an instant"),
@@ -124,16 +100,9 @@ fn main() {
                 };
             })
         });
-        let verdict = if searching.iter().any(|ns| *ns > most) {
-            "  TOO SLOW"
-        } else {
-            ""
-        };
+        let verdict = if searching.iter().any(|ns| *ns > most) { "  TOO SLOW" } else { "" };
         exceeded += usize::from(!verdict.is_empty());
-        println!(
-            "{compiling:>10} {:>10} {:>10}  {rule} {zone}{verdict}",
-            searching[0], searching[1]
-        );
+        println!("{compiling:>10} {:>10} {:>10}  {rule} {zone}{verdict}", searching[0], searching[1]);
     }
     // The crate `rrule` walks from the start of a rule to the instant in question.
     let (rule, start) = (RULES[0].0, "20250601T010101Z");

@@ -160,12 +160,7 @@ impl Access {
     }
 
     fn with_admin_rights(principal: Principal, name: &str) -> Self {
-        Self {
-            principal,
-            name: name.to_owned(),
-            rights: Rights::from_role(Role::Admin),
-            is_exchange_only: false,
-        }
+        Self { principal, name: name.to_owned(), rights: Rights::from_role(Role::Admin), is_exchange_only: false }
     }
 
     /// Checks that the principal may make a call, and that it has access to the namespace that the call names. Without a namespace, the
@@ -183,14 +178,8 @@ impl Access {
         };
         let role = self.rights.role;
         if self.is_exchange_only && !matches!(call, Call::Login | Call::Enter) {
-            let command = if role == Role::Node {
-                "schednode run --join"
-            } else {
-                "schedcli login"
-            };
-            return Err(denied_error(format!(
-                "the token of {name:?} works only once, for `{command}`"
-            )));
+            let command = if role == Role::Node { "schednode run --join" } else { "schedcli login" };
+            return Err(denied_error(format!("the token of {name:?} works only once, for `{command}`")));
         }
         let refuse = |reason: String, role: Role| {
             let (purpose, command) = (call.purpose(), self.token_creation_command(role, needed.everywhere));
@@ -254,9 +243,7 @@ impl Access {
             return Ok(());
         }
         let (name, namespaces) = (&self.name, self.rights.all_namespaces());
-        Err(denied_error(format!(
-            "{name:?} has no access to namespace {namespace:?}, only to {namespaces}"
-        )))
+        Err(denied_error(format!("{name:?} has no access to namespace {namespace:?}, only to {namespaces}")))
     }
 
     /// Checks that the principal may let a calendar follow a source. Only admins may name a file of the nodes: like a backup,
@@ -274,9 +261,7 @@ impl Access {
 
     /// Whether the principal has access to a whole namespace. Records of other namespaces must look like records that do not exist.
     pub fn can_access_namespace(&self, namespace: &str) -> bool {
-        self.rights
-            .grants()
-            .any(|(_, namespaces, tasks)| namespaces.allows(namespace) && tasks.is_any())
+        self.rights.grants().any(|(_, namespaces, tasks)| namespaces.allows(namespace) && tasks.is_any())
     }
 
     /// Whether the principal has access to a task and its runs. The definition is read only for a token that is limited to some tasks.
@@ -330,18 +315,16 @@ impl Access {
             )));
         }
         if let Some(queue) = queues.iter().find(|queue| !allowed.allows(queue)) {
-            return Err(denied_error(format!(
-                "the token of {name:?} is for the queues {allowed}, not for {queue:?}"
-            )));
+            return Err(denied_error(format!("the token of {name:?} is for the queues {allowed}, not for {queue:?}")));
         }
         let allowed = &self.rights.labels;
         let is_allowed = |(label, value): &(&String, &String)| {
             allowed.is_any() || allowed.allows(label) || allowed.allows(&format!("{label}={value}"))
         };
         match labels.iter().find(|label| !is_allowed(label)) {
-            Some((label, value)) => Err(denied_error(format!(
-                "the token of {name:?} is for the labels {allowed}, not for {label}={value}"
-            ))),
+            Some((label, value)) => {
+                Err(denied_error(format!("the token of {name:?} is for the labels {allowed}, not for {label}={value}")))
+            }
             None => Ok(()),
         }
     }
@@ -350,9 +333,7 @@ impl Access {
     pub(crate) fn can_resume_session(&self, session: &Session) -> bool {
         self.principal == session.principal
             || (self.rights.namespaces.is_superset_of(&session.namespaces)
-                && self
-                    .check_worker(&session.worker, &session.labels, &session.queues)
-                    .is_ok())
+                && self.check_worker(&session.worker, &session.labels, &session.queues).is_ok())
     }
 }
 
@@ -362,15 +343,11 @@ fn is_plain_word(name: &str) -> bool {
 }
 
 pub(crate) fn denied_error(problem: impl Into<String>) -> Rejection {
-    Rejection::Denied {
-        problem: problem.into(),
-    }
+    Rejection::Denied { problem: problem.into() }
 }
 
 pub(crate) fn unauthenticated_error(problem: impl Into<String>) -> Rejection {
-    Rejection::Unauthenticated {
-        problem: problem.into(),
-    }
+    Rejection::Unauthenticated { problem: problem.into() }
 }
 
 #[cfg(test)]

@@ -79,12 +79,7 @@ pub struct SourceStatus {
 impl SourceStatus {
     /// Returns the status after a successful reading.
     pub fn after_success(now: Timestamp) -> Self {
-        Self {
-            read_at: now,
-            next_at: now.plus_millis(SOURCE_REFRESH_INTERVAL_MS),
-            failures: 0,
-            problem: String::new(),
-        }
+        Self { read_at: now, next_at: now.plus_millis(SOURCE_REFRESH_INTERVAL_MS), failures: 0, problem: String::new() }
     }
 
     /// Returns the status after a failed attempt.
@@ -116,13 +111,7 @@ impl CalendarSpec {
         days.sort_unstable();
         days.dedup();
         intervals.sort_unstable();
-        Self {
-            description,
-            zone,
-            days,
-            intervals: merge_intervals(intervals),
-            source: None,
-        }
+        Self { description, zone, days, intervals: merge_intervals(intervals), source: None }
     }
 
     /// Returns the number of days and intervals.
@@ -159,11 +148,7 @@ impl ClosedTimes {
 
 /// Returns the calendars that cannot be deleted because of this task: those of a task that has not ended.
 pub fn calendars_in_use(status: &TaskStatus) -> &[String] {
-    if status.state.is_ended() {
-        &[]
-    } else {
-        &status.bounds.calendars
-    }
+    if status.state.is_ended() { &[] } else { &status.bounds.calendars }
 }
 
 /// The days that a calendar may name, as days since 1970-01-01: 0001-01-01 to 9999-12-31.
@@ -189,10 +174,7 @@ mod tests {
     }
 
     fn interval(from: i64, to: i64) -> Interval {
-        Interval {
-            from: t(from),
-            to: t(to),
-        }
+        Interval { from: t(from), to: t(to) }
     }
 
     struct BundledZones;
@@ -209,13 +191,7 @@ mod tests {
 
     #[test]
     fn touching_intervals_are_joined() {
-        let parts = vec![
-            interval(30, 40),
-            interval(0, 10),
-            interval(10, 20),
-            interval(5, 5),
-            interval(15, 18),
-        ];
+        let parts = vec![interval(30, 40), interval(0, 10), interval(10, 20), interval(5, 5), interval(15, 18)];
         let spec = CalendarSpec::new(String::new(), "UTC".into(), vec![3, 1, 3], parts);
         assert_eq!(spec.days, [1, 3]);
         assert_eq!(spec.intervals, [interval(0, 20), interval(30, 40)]);
@@ -233,24 +209,11 @@ mod tests {
             delays.push((status.next_at.millis_since(now) / 1000 / MINUTE, status.is_failing()));
             now = status.next_at;
         }
-        let expected = [
-            (5, false),
-            (15, false),
-            (45, true),
-            (135, true),
-            (360, true),
-            (360, true),
-        ];
+        let expected = [(5, false), (15, false), (45, true), (135, true), (360, true), (360, true)];
         assert_eq!(delays, expected);
         assert_eq!((status.read_at, status.problem.as_str()), (first.read_at, "no answer"));
-        let often = SourceStatus {
-            failures: u32::MAX,
-            ..status
-        };
-        assert_eq!(
-            often.after_failure(now, "").next_at.millis_since(now),
-            SOURCE_RETRY_MS_MAX
-        );
+        let often = SourceStatus { failures: u32::MAX, ..status };
+        assert_eq!(often.after_failure(now, "").next_at.millis_since(now), SOURCE_RETRY_MS_MAX);
         assert!(!SourceStatus::after_success(now).is_failing());
         // The clock was a year ahead when it was read.
         assert!(SourceStatus::after_success(t(31_536_000)).is_due(t(0)));
@@ -279,40 +242,17 @@ mod tests {
     fn calendar_days_begin_and_end_in_local_time() {
         for (zone, day, from, to) in [
             ("UTC", "2027-01-01", "2027-01-01T00:00:00Z", "2027-01-02T00:00:00Z"),
-            (
-                "Europe/Zurich",
-                "2027-03-28",
-                "2027-03-27T23:00:00Z",
-                "2027-03-28T22:00:00Z",
-            ),
-            (
-                "Europe/Zurich",
-                "2027-10-31",
-                "2027-10-30T22:00:00Z",
-                "2027-10-31T23:00:00Z",
-            ),
+            ("Europe/Zurich", "2027-03-28", "2027-03-27T23:00:00Z", "2027-03-28T22:00:00Z"),
+            ("Europe/Zurich", "2027-10-31", "2027-10-30T22:00:00Z", "2027-10-31T23:00:00Z"),
             // The clock jumps from 00:00 to 01:00.
-            (
-                "America/Havana",
-                "2024-03-10",
-                "2024-03-10T05:00:00Z",
-                "2024-03-11T04:00:00Z",
-            ),
-            (
-                "Pacific/Kiritimati",
-                "2027-01-01",
-                "2026-12-31T10:00:00Z",
-                "2027-01-01T10:00:00Z",
-            ),
+            ("America/Havana", "2024-03-10", "2024-03-10T05:00:00Z", "2024-03-11T04:00:00Z"),
+            ("Pacific/Kiritimati", "2027-01-01", "2026-12-31T10:00:00Z", "2027-01-01T10:00:00Z"),
         ] {
             let date: jiff::civil::Date = day.parse().expect("a date");
             let epoch = jiff::civil::date(1970, 1, 1);
             let days = date.since((jiff::Unit::Day, epoch)).expect("days").get_days();
             let closed = compile_days(zone, vec![days]).expect("compiles");
-            let expected = Interval {
-                from: from.parse().expect("an instant"),
-                to: to.parse().expect("an instant"),
-            };
+            let expected = Interval { from: from.parse().expect("an instant"), to: to.parse().expect("an instant") };
             assert_eq!(closed.0, [expected], "{zone} {day}");
         }
         // Apia skipped 30 December 2011. Consecutive days are one interval. The first and the last supported day compile like any other.

@@ -113,10 +113,7 @@ impl Channel {
     pub fn read_all(view: &impl View) -> Result<Vec<Self>, StorageFault> {
         let (from, to) = Key::channels_range();
         let pairs = view.scan(Table::Notices, &from, &to, CHANNELS_MAX)?;
-        pairs
-            .iter()
-            .map(|(key, value)| decode_record(Table::Notices, key, Kind::Channel, value))
-            .collect()
+        pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, Kind::Channel, value)).collect()
     }
 }
 
@@ -125,9 +122,7 @@ impl Channel {
 /// # Errors
 /// Says what is accepted.
 pub fn check_name(name: &str) -> Result<(), String> {
-    let is_plain = name
-        .bytes()
-        .all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte));
     if is_plain && (1..=NAME_BYTES_MAX).contains(&name.len()) && name != NO_CHANNEL {
         return Ok(());
     }

@@ -76,10 +76,7 @@ fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
         }
     }
     if counts != meta.problems {
-        findings.push(format!(
-            "counters of problems are {:?}, expected {counts:?}",
-            meta.problems
-        ));
+        findings.push(format!("counters of problems are {:?}, expected {counts:?}", meta.problems));
     }
     Ok(findings)
 }
@@ -181,10 +178,7 @@ fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
     }
     for (id, task) in &state.tasks {
         for (label, value) in &task.spec.labels {
-            expect(
-                Key::Label(&task.spec.namespace, label, value, *id),
-                format!("label {label} of task {id}"),
-            );
+            expect(Key::Label(&task.spec.namespace, label, value, *id), format!("label {label} of task {id}"));
         }
     }
 }
@@ -193,25 +187,13 @@ fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
 fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
     let mut expected: BTreeMap<Table, BTreeSet<Vec<u8>>> = BTreeMap::new();
     let tasks = state.statuses.iter().flat_map(|(id, status)| {
-        task_index_key(*id, status)
-            .into_iter()
-            .chain(task_expiry_key(*id, status))
-            .chain(failed_job_key(*id, status))
+        task_index_key(*id, status).into_iter().chain(task_expiry_key(*id, status)).chain(failed_job_key(*id, status))
     });
-    let runs = state
-        .runs
-        .values()
-        .flat_map(|run| run_index_keys(run).into_iter().flatten());
+    let runs = state.runs.values().flat_map(|run| run_index_keys(run).into_iter().flatten());
     for key in tasks.chain(runs) {
         expected.entry(key.table()).or_default().insert(key.encode());
     }
-    for table in [
-        Table::Waiting,
-        Table::Ready,
-        Table::Running,
-        Table::Ended,
-        Table::Groups,
-    ] {
+    for table in [Table::Waiting, Table::Ready, Table::Running, Table::Ended, Table::Groups] {
         let empty = BTreeSet::new();
         let claimed = expected.get(&table).unwrap_or(&empty);
         for key in state.index(table).difference(claimed) {
@@ -219,29 +201,16 @@ fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
             if table == Table::Groups && !Key::is_blocked(key) {
                 continue;
             }
-            findings.push(format!(
-                "table {} has entry {key:02x?}, which belongs to no record",
-                table.name()
-            ));
+            findings.push(format!("table {} has entry {key:02x?}, which belongs to no record", table.name()));
         }
     }
 }
 
 /// Counters equal the numbers of records.
 fn counters_match_records(state: &State, findings: &mut Vec<String>) {
-    let counted = || {
-        state
-            .runs
-            .values()
-            .filter(|run| run.child.is_none() || !run.state.is_terminal())
-    };
+    let counted = || state.runs.values().filter(|run| run.child.is_none() || !run.state.is_terminal());
     let runs = |wanted: fn(&RunState) -> bool| counted().filter(|run| wanted(&run.state)).count() as u64;
-    let task_keys = || {
-        state
-            .statuses
-            .iter()
-            .filter_map(|(id, status)| task_index_key(*id, status))
-    };
+    let task_keys = || state.statuses.iter().filter_map(|(id, status)| task_index_key(*id, status));
     let waiting = task_keys().filter(|key| matches!(key, Key::Waiting(..))).count() as u64;
     let ended = task_keys().filter(|key| matches!(key, Key::EndedTask(..))).count() as u64;
     let named = task_keys().filter(|key| matches!(key, Key::NamedEndedTask(..))).count() as u64;
@@ -268,24 +237,12 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
                 )
             }),
         ),
-        (
-            "running",
-            meta.running,
-            runs(|s| s.current_attempt_and_session().is_some()),
-        ),
+        ("running", meta.running, runs(|s| s.current_attempt_and_session().is_some())),
         ("lost", meta.lost, runs(|s| matches!(s, RunState::Lost { .. }))),
         ("finished", meta.finished, runs(|s| matches!(s, RunState::Finished))),
-        (
-            "failed",
-            meta.failed,
-            runs(|s| matches!(s, RunState::Failed | RunState::Terminated)),
-        ),
+        ("failed", meta.failed, runs(|s| matches!(s, RunState::Failed | RunState::Terminated))),
         ("sessions", meta.sessions, state.sessions.len() as u64),
-        (
-            "slots",
-            meta.slots,
-            state.sessions.values().map(|session| session.user_slots()).sum(),
-        ),
+        ("slots", meta.slots, state.sessions.values().map(|session| session.user_slots()).sum()),
         ("spooled", meta.spool_len(), state.spool.len() as u64),
     ];
     for (name, counted, actual) in counts {
@@ -296,11 +253,7 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let of_task = |wanted: fn(&RunState) -> bool| {
             let range = RunId::new(*id, 0)..=RunId::new(*id, u64::MAX);
-            state
-                .runs
-                .range(range)
-                .filter(|(_, run)| run.child.is_none() && wanted(&run.state))
-                .count() as u32
+            state.runs.range(range).filter(|(_, run)| run.child.is_none() && wanted(&run.state)).count() as u32
         };
         let finished = of_task(|s| matches!(s, RunState::Finished));
         let failed = of_task(|s| matches!(s, RunState::Failed | RunState::Terminated));
@@ -318,11 +271,7 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
 fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     let mut listed: BTreeMap<RunId, bool> = BTreeMap::new();
     for (id, status) in &state.statuses {
-        let lists = status
-            .live
-            .iter()
-            .map(|n| (*n, false))
-            .chain(status.deferred.iter().map(|n| (*n, true)));
+        let lists = status.live.iter().map(|n| (*n, false)).chain(status.deferred.iter().map(|n| (*n, true)));
         for (number, held) in lists {
             if listed.insert(RunId::new(*id, number), held).is_some() {
                 findings.push(format!("run {id}:{number} is listed twice by its task"));
@@ -337,10 +286,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
             _ => Some(false),
         };
         if listed.remove(id) != expected {
-            findings.push(format!(
-                "run {id} is {}, but its task does not list it accordingly",
-                run.state.as_str()
-            ));
+            findings.push(format!("run {id} is {}, but its task does not list it accordingly", run.state.as_str()));
         }
     }
     for id in listed.keys() {
@@ -359,10 +305,7 @@ fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let actual = lost.remove(id).unwrap_or_default();
         if status.lost != actual {
-            findings.push(format!(
-                "task {id} lists lost runs {:?}, expected {actual:?}",
-                status.lost
-            ));
+            findings.push(format!("task {id} lists lost runs {:?}, expected {actual:?}", status.lost));
         }
     }
 }
@@ -386,19 +329,12 @@ fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
         let Some(parent) = run.parent() else { continue };
         families.entry(parent).or_default().push(run);
-        if run
-            .attempts
-            .iter()
-            .any(|attempt| run.required_worker() != Some(&attempt.worker))
-        {
+        if run.attempts.iter().any(|attempt| run.required_worker() != Some(&attempt.worker)) {
             findings.push(format!("child {id} was assigned to another worker than its own"));
         }
     }
     for (id, run) in &state.runs {
-        let (counted, children) = (
-            run.children.unwrap_or_default(),
-            families.remove(id).unwrap_or_default(),
-        );
+        let (counted, children) = (run.children.unwrap_or_default(), families.remove(id).unwrap_or_default());
         let mut actual = Children {
             first: counted.first,
             total: children.len() as u32,
@@ -413,9 +349,7 @@ fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
         }
         let is_in_order = children.is_sorted_by(|a, b| a.required_worker() < b.required_worker());
         if actual != counted || !is_in_order || !children.iter().map(|child| child.id.number).eq(counted.numbers()) {
-            findings.push(format!(
-                "run {id} counts {counted:?}, expected one child per worker and {actual:?}"
-            ));
+            findings.push(format!("run {id} counts {counted:?}, expected one child per worker and {actual:?}"));
         }
         if (run.state == RunState::Expanded) == actual.have_ended() {
             findings.push(format!("run {id} is {:?} with children {actual:?}", run.state));
@@ -428,18 +362,11 @@ fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
 
 /// A child is deferred only behind another child of its task and worker. It is ready or blocked only while its worker has an open session.
 fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
-    let children = || {
-        state
-            .runs
-            .values()
-            .filter_map(|run| Some((run, run.required_worker()?)))
-    };
+    let children = || state.runs.values().filter_map(|run| Some((run, run.required_worker()?)));
     let is_ahead =
         |run: &Run| !run.state.is_terminal() && !matches!(run.state, RunState::Deferred | RunState::Lost { .. });
-    let ahead: BTreeSet<_> = children()
-        .filter(|(run, _)| is_ahead(run))
-        .map(|(run, worker)| (run.id.task, worker))
-        .collect();
+    let ahead: BTreeSet<_> =
+        children().filter(|(run, _)| is_ahead(run)).map(|(run, worker)| (run.id.task, worker)).collect();
     let open = state.sessions.values().filter(|session| !session.closing);
     let present: BTreeSet<&str> = open.map(|session| session.worker.as_str()).collect();
     for (run, worker) in children() {
@@ -449,21 +376,14 @@ fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
             _ => true,
         };
         if !has_reason {
-            findings.push(format!(
-                "child {} is {:?}, which does not fit worker {worker}",
-                run.id, run.state
-            ));
+            findings.push(format!("child {} is {:?}, which does not fit worker {worker}", run.id, run.state));
         }
     }
 }
 
 /// The bounds at which retention starts include each ended run.
 fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) {
-    for (id, run) in state
-        .runs
-        .iter()
-        .filter(|(_, run)| run.state.is_terminal() && run.child.is_none())
-    {
+    for (id, run) in state.runs.iter().filter(|(_, run)| run.state.is_terminal() && run.child.is_none()) {
         let status = state.statuses.get(&id.task);
         let oldest = status.and_then(|status| status.oldest[usize::from(run.state != RunState::Finished)]);
         if oldest.is_none_or(|oldest| oldest.number > id.number) {
@@ -474,10 +394,7 @@ fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) 
 
 /// Each record of outcomes belongs to a task, which counts it.
 fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) {
-    let owners = state
-        .index(Table::Outcomes)
-        .iter()
-        .map(|key| key.get(..8).and_then(decode_task));
+    let owners = state.index(Table::Outcomes).iter().map(|key| key.get(..8).and_then(decode_task));
     let counted = |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
     if !owners.eq(state.statuses.iter().flat_map(counted)) {
         findings.push("the records of outcomes differ from the counters of the tasks".to_owned());
@@ -488,10 +405,7 @@ fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) 
 fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         if !status.deferred.is_empty() && status.live.is_empty() {
-            findings.push(format!(
-                "task {id} defers runs {:?} without a live run",
-                status.deferred
-            ));
+            findings.push(format!("task {id} defers runs {:?} without a live run", status.deferred));
         }
     }
 }
@@ -502,10 +416,7 @@ fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>
         let is_due = matches!(run.state, RunState::Ready | RunState::Blocked | RunState::Paused);
         let is_paused = state.statuses.get(&id.task).is_some_and(|task| task.pause.is_some());
         if is_due && is_paused != (run.state == RunState::Paused) {
-            findings.push(format!(
-                "run {id} is {:?}, but the pause of its task is {is_paused}",
-                run.state
-            ));
+            findings.push(format!("run {id} is {:?}, but the pause of its task is {is_paused}", run.state));
         }
     }
 }
@@ -541,9 +452,7 @@ fn assigned_runs_have_a_session(state: &State, findings: &mut Vec<String>) {
         if let Some((_, session)) = run.state.current_attempt_and_session()
             && !state.sessions.contains_key(&session)
         {
-            findings.push(format!(
-                "run {id} is assigned to session {session}, which does not exist"
-            ));
+            findings.push(format!("run {id} is assigned to session {session}, which does not exist"));
         }
     }
 }
@@ -575,10 +484,7 @@ fn tokens_list_their_absent_workers(state: &State, findings: &mut Vec<String>) {
 fn spool_has_no_gaps(state: &State, findings: &mut Vec<String>) {
     let expected = state.meta.spool_head..state.meta.spool_tail;
     if !state.spool.keys().copied().eq(expected.clone()) {
-        findings.push(format!(
-            "the spool holds {:?}, expected {expected:?}",
-            state.spool.keys()
-        ));
+        findings.push(format!("the spool holds {:?}, expected {expected:?}", state.spool.keys()));
     }
 }
 
@@ -623,10 +529,7 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
     }
     for (key, room) in &state.groups {
         if room.taken == 0 && room.blocked > 0 && !timed.contains(key) {
-            findings.push(format!(
-                "{} runs are blocked by group {key:02x?}, which is empty",
-                room.blocked
-            ));
+            findings.push(format!("{} runs are blocked by group {key:02x?}, which is empty", room.blocked));
         }
     }
 }
@@ -667,10 +570,7 @@ fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<Stri
             false => run.state != RunState::Successor,
         };
         if !fits {
-            findings.push(format!(
-                "run {id} is {:?}, and the successors are {successors:?}",
-                run.state
-            ));
+            findings.push(format!("run {id} is {:?}, and the successors are {successors:?}", run.state));
         }
     }
 }
@@ -686,11 +586,7 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
         for parent in &status.waits_for {
             expected.insert(Key::Dependent(*parent, *id).encode());
             *counts.entry(*parent).or_default() += 1;
-            if state
-                .statuses
-                .get(parent)
-                .is_none_or(|parent| parent.has_final_outcome())
-            {
+            if state.statuses.get(parent).is_none_or(|parent| parent.has_final_outcome()) {
                 findings.push(format!("task {id} waits for task {parent}, which has ended"));
             }
         }
@@ -702,20 +598,14 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         let waiting = counts.get(id).copied().unwrap_or(0);
         if status.dependents != waiting {
-            findings.push(format!(
-                "task {id} counts {} waiting tasks, expected {waiting}",
-                status.dependents
-            ));
+            findings.push(format!("task {id} counts {} waiting tasks, expected {waiting}", status.dependents));
         }
     }
 }
 
 /// The indexes of needs match tasks and runs. A run with unmet needs has had no attempt, and is `Needing` once it is due.
 fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String>) {
-    let of_tasks = state
-        .statuses
-        .iter()
-        .flat_map(|(id, status)| needed_by_keys(*id, status));
+    let of_tasks = state.statuses.iter().flat_map(|(id, status)| needed_by_keys(*id, status));
     let mut expected: BTreeSet<Vec<u8>> = of_tasks.map(|key| key.encode()).collect();
     for (id, run) in &state.runs {
         expected.extend(need_keys(run).iter().map(Key::encode));
@@ -738,12 +628,7 @@ fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String
 fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     for (id, status) in &state.statuses {
-        expected.extend(
-            status
-                .to_follow
-                .clone()
-                .map(|number| Key::Followed(*id, number).encode()),
-        );
+        expected.extend(status.to_follow.clone().map(|number| Key::Followed(*id, number).encode()));
         if status.state.is_ended() && !status.to_follow.is_empty() {
             findings.push(format!("task {id} has ended, but still has runs to follow"));
         }
@@ -819,10 +704,8 @@ fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
     }
     let counted = (state.meta.failing, state.meta.paused);
     if counted != (failing, paused) {
-        findings.push(format!(
-            "counters of failing and paused tasks are {counted:?}, expected {:?}",
-            (failing, paused)
-        ));
+        findings
+            .push(format!("counters of failing and paused tasks are {counted:?}, expected {:?}", (failing, paused)));
     }
 }
 

@@ -83,12 +83,8 @@ impl Children {
     pub fn summary(&self) -> String {
         let workers = if self.total == 1 { "worker" } else { "workers" };
         let mut text = format!("{} of {} {workers} finished", self.finished, self.total);
-        let others = [
-            (self.failed, "failed"),
-            (self.lost, "lost"),
-            (self.cancelled, "cancelled"),
-            (self.skipped, "skipped"),
-        ];
+        let others =
+            [(self.failed, "failed"), (self.lost, "lost"), (self.cancelled, "cancelled"), (self.skipped, "skipped")];
         for (count, word) in others.into_iter().filter(|(count, _)| *count > 0) {
             text.push_str(&format!(", {count} {word}"));
         }

@@ -246,10 +246,7 @@ pub fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, Decode
         return Err(DecodeError::Checksum { expected, actual });
     }
     if content[0] != kind as u8 {
-        return Err(DecodeError::Kind {
-            expected: kind as u8,
-            actual: content[0],
-        });
+        return Err(DecodeError::Kind { expected: kind as u8, actual: content[0] });
     }
     if content[1] != VERSION {
         return Err(DecodeError::Version(content[1]));
@@ -298,35 +295,14 @@ mod tests {
     #[test]
     fn bodies_of_the_wrong_length_are_rejected() {
         let bytes = encode(Kind::NameEntry, &(7u64, 8u64));
-        assert!(matches!(
-            decode::<u64>(Kind::NameEntry, &bytes),
-            Err(DecodeError::Trailing(1))
-        ));
-        assert!(matches!(
-            decode::<(u64, u64, u64)>(Kind::NameEntry, &bytes),
-            Err(DecodeError::Body(_))
-        ));
-        assert!(matches!(
-            decode::<(u64, u64)>(Kind::Task, &bytes),
-            Err(DecodeError::Kind { .. })
-        ));
+        assert!(matches!(decode::<u64>(Kind::NameEntry, &bytes), Err(DecodeError::Trailing(1))));
+        assert!(matches!(decode::<(u64, u64, u64)>(Kind::NameEntry, &bytes), Err(DecodeError::Body(_))));
+        assert!(matches!(decode::<(u64, u64)>(Kind::Task, &bytes), Err(DecodeError::Kind { .. })));
     }
 
     #[test]
     fn huge_length_prefix_is_rejected_without_allocating() {
-        let mut bytes = vec![
-            Kind::NameEntry as u8,
-            VERSION,
-            253,
-            255,
-            255,
-            255,
-            255,
-            255,
-            255,
-            255,
-            127,
-        ];
+        let mut bytes = vec![Kind::NameEntry as u8, VERSION, 253, 255, 255, 255, 255, 255, 255, 255, 127];
         let crc = crc32c::crc32c(&bytes);
         bytes.extend_from_slice(&crc.to_le_bytes());
         assert!(decode::<Vec<u8>>(Kind::NameEntry, &bytes).is_err());

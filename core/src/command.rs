@@ -67,14 +67,7 @@ impl CommandWithOrigin {
 
     /// Returns a command of the leader itself.
     pub fn from_leader(command: Command) -> Self {
-        Self {
-            request: None,
-            content: 0,
-            principal: Principal::Leader,
-            address: None,
-            trace: None,
-            command,
-        }
+        Self { request: None, content: 0, principal: Principal::Leader, address: None, trace: None, command }
     }
 }
 
@@ -672,9 +665,6 @@ impl StoredReply {
             (true, false) => "the same call with other content",
             (false, _) => "another call",
         };
-        Err(Rejection::invalid(
-            "request",
-            format!("this request key was used for {used_for}; use a new one"),
-        ))
+        Err(Rejection::invalid("request", format!("this request key was used for {used_for}; use a new one")))
     }
 }

@@ -31,9 +31,7 @@ pub const NOTIFY: &str = "notify";
 /// Returns the keys of all settings: the names of the policies that have a default, and a few others.
 pub fn setting_keys() -> impl Iterator<Item = &'static str> {
     let policies = POLICIES.iter().filter(|policy| policy.built_in_default().is_some());
-    policies
-        .map(|policy| policy.name)
-        .chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, NOTIFY])
+    policies.map(|policy| policy.name).chain([KEEP_ENDED_TASKS, REQUEST_KEYS_MAX, NOTIFY])
 }
 
 /// Checks the key of a setting.
@@ -46,15 +44,8 @@ pub fn check_setting_key(key: &str) -> Result<(), Rejection> {
         return Ok(());
     }
     let meant = closest_match(key, &known).map(|meant| format!("; did you mean {meant:?}?"));
-    let (key, meant, known) = (
-        truncate_for_message(key),
-        meant.as_deref().unwrap_or("."),
-        known.join(", "),
-    );
-    Err(Rejection::invalid(
-        "config",
-        format!("{key:?} is not a setting{meant} Known are: {known}"),
-    ))
+    let (key, meant, known) = (truncate_for_message(key), meant.as_deref().unwrap_or("."), known.join(", "));
+    Err(Rejection::invalid("config", format!("{key:?} is not a setting{meant} Known are: {known}")))
 }
 
 impl Config {
@@ -193,11 +184,7 @@ mod tests {
         let mut config = Config::default();
         for (key, text, expected) in [
             ("tries", "0", "config.tries: \"0\" is not a whole number from 1 to 1000"),
-            (
-                "keep_ended_tasks",
-                "0",
-                "config.keep_ended_tasks: \"0\" is not a number from 1",
-            ),
+            ("keep_ended_tasks", "0", "config.keep_ended_tasks: \"0\" is not a number from 1"),
             ("group", "a:1", "is not a setting"),
         ] {
             let problem = config.set(key, text).unwrap_err().to_string();

@@ -34,10 +34,7 @@ const fn can_be_public(bits: u128) -> bool {
 impl Network {
     const fn v4(a: u8, b: u8, c: u8, d: u8, prefix: u8) -> Self {
         let bits = IPV4_MAPPED_PREFIX | Ipv4Addr::new(a, b, c, d).to_bits() as u128;
-        Self {
-            bits,
-            prefix: 96 + prefix,
-        }
+        Self { bits, prefix: 96 + prefix }
     }
 
     /// Returns the range of an IPv6 address that is given by its first four and its last group.
@@ -90,16 +87,10 @@ impl FromStr for Network {
         if prefix > most {
             return Err(problem());
         }
-        let network = Self {
-            bits: address.to_bits(),
-            prefix: 128 - most + prefix,
-        };
+        let network = Self { bits: address.to_bits(), prefix: 128 - most + prefix };
         if network.bits & !network.mask() != 0 {
             let (bits, prefix) = (network.bits & network.mask(), network.prefix);
-            return Err(format!(
-                "{text:?} is not the beginning of a range; expected {}",
-                Self { bits, prefix }
-            ));
+            return Err(format!("{text:?} is not the beginning of a range; expected {}", Self { bits, prefix }));
         }
         Ok(network)
     }
@@ -121,10 +112,7 @@ const SPECIAL_RANGES: [(Network, &str); 17] = [
     (Network::v6([0x2001, 0xdb8, 0, 0], 0, 32), "reserved"),
     (Network::v6([0x3fff, 0, 0, 0], 0, 20), "reserved"),
     (Network::v6([0xfd00, 0xec2, 0, 0], 0, 32), "a cloud metadata service"),
-    (
-        Network::v6([0xfd20, 0xce, 0, 0], 0x254, 128),
-        "a cloud metadata service",
-    ),
+    (Network::v6([0xfd20, 0xce, 0, 0], 0x254, 128), "a cloud metadata service"),
     (Network::v6([0xfe80, 0, 0, 0], 0, 10), "link-local"),
     (Network::v6([0xff00, 0, 0, 0], 0, 8), "multicast"),
 ];
@@ -147,20 +135,8 @@ const PRIVATE: [(Network, &str); 11] = [
 /// Ranges of IPv6 addresses that stand for an IPv4 address, and the position of its first bit from the right.
 const IPV4_EMBEDDING_RANGES: [(Network, u32); 5] = [
     // Mapped, translated, compatible, NAT64, 6to4.
-    (
-        Network {
-            bits: IPV4_MAPPED_PREFIX,
-            prefix: 96,
-        },
-        0,
-    ),
-    (
-        Network {
-            bits: IPV4_MAPPED_PREFIX << 16,
-            prefix: 96,
-        },
-        0,
-    ),
+    (Network { bits: IPV4_MAPPED_PREFIX, prefix: 96 }, 0),
+    (Network { bits: IPV4_MAPPED_PREFIX << 16, prefix: 96 }, 0),
     (Network { bits: 0, prefix: 96 }, 0),
     (Network::v6([0x64, 0xff9b, 0, 0], 0, 96), 0),
     (Network::v6([0x2002, 0, 0, 0], 0, 16), 80),
@@ -215,10 +191,7 @@ impl EgressRule {
     pub const PRIVATE: Self = Self::from_scope(AddressScope::Private);
 
     const fn from_scope(base: AddressScope) -> Self {
-        Self {
-            base,
-            networks: BTreeSet::new(),
-        }
+        Self { base, networks: BTreeSet::new() }
     }
 
     /// Checks an address. The code that dials a name checks each address that it resolves to, and dials only the checked ones.
@@ -229,10 +202,7 @@ impl EgressRule {
         let bits = canonical_address(address);
         let kind_of =
             |ranges: &[(Network, &'static str)]| ranges.iter().find(|(range, _)| range.contains(bits)).copied();
-        let mut entries = self
-            .networks
-            .iter()
-            .filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
+        let mut entries = self.networks.iter().filter(|entry| is_v4(entry.bits) == is_v4(bits) && entry.contains(bits));
         let (allowed, kind) = match (kind_of(&SPECIAL_RANGES), kind_of(&PRIVATE)) {
             (Some((range, kind)), _) => (entries.any(|entry| range.contains_network(*entry)), kind),
             (None, Some((_, kind))) => (self.base >= AddressScope::Private || entries.next().is_some(), kind),
@@ -244,11 +214,7 @@ impl EgressRule {
         if allowed {
             return Ok(());
         }
-        Err(ForbiddenAddress {
-            address,
-            kind,
-            reach: self.clone(),
-        })
+        Err(ForbiddenAddress { address, kind, reach: self.clone() })
     }
 
     /// Checks the host of a URL, as the URL parser returns it, if it is an address. Names are only checked when they are dialled.
@@ -256,10 +222,7 @@ impl EgressRule {
     /// # Errors
     /// Names the address, what it is, and the rule.
     pub fn check_host(&self, host: &str) -> Result<(), ForbiddenAddress> {
-        let host = host
-            .strip_prefix('[')
-            .and_then(|host| host.strip_suffix(']'))
-            .unwrap_or(host);
+        let host = host.strip_prefix('[').and_then(|host| host.strip_suffix(']')).unwrap_or(host);
         host.parse().map_or(Ok(()), |address| self.check(address))
     }
 
@@ -269,10 +232,7 @@ impl EgressRule {
         if given <= most {
             return Ok(());
         }
-        Err(Rejection::invalid(
-            "http",
-            format!("{given} ranges given, at most {most}"),
-        ))
+        Err(Rejection::invalid("http", format!("{given} ranges given, at most {most}")))
     }
 }
 
@@ -283,10 +243,7 @@ impl fmt::Display for EgressRule {
             AddressScope::Public => Some("public".to_owned()),
             AddressScope::Private => Some("private".to_owned()),
         };
-        let parts: Vec<String> = base
-            .into_iter()
-            .chain(self.networks.iter().map(Network::to_string))
-            .collect();
+        let parts: Vec<String> = base.into_iter().chain(self.networks.iter().map(Network::to_string)).collect();
         f.write_str(if parts.is_empty() { "none" } else { "" })?;
         f.write_str(&parts.join(", "))
     }
@@ -303,9 +260,7 @@ impl FromStr for EgressRule {
                 "public" => reach.base = reach.base.max(AddressScope::Public),
                 "private" => reach.base = AddressScope::Private,
                 range => {
-                    let network = range
-                        .parse()
-                        .map_err(|problem| format!("{problem}, or public, private or none"))?;
+                    let network = range.parse().map_err(|problem| format!("{problem}, or public, private or none"))?;
                     reach.networks.insert(network);
                 }
             }

@@ -152,10 +152,7 @@ pub enum Rejection {
 impl Rejection {
     /// Returns the refusal of an invalid field.
     pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
-        Rejection::Invalid {
-            field: field.into(),
-            problem: problem.into(),
-        }
+        Rejection::Invalid { field: field.into(), problem: problem.into() }
     }
 
     /// Returns the refusal of a subject that does not exist.
@@ -173,19 +170,12 @@ impl Rejection {
 
     /// Returns the refusal of a subject that is in the wrong state.
     pub fn wrong_state(what: impl Into<String>, state: impl Into<String>, expected: impl Into<String>) -> Self {
-        Rejection::WrongState {
-            what: what.into(),
-            state: state.into(),
-            expected: expected.into(),
-        }
+        Rejection::WrongState { what: what.into(), state: state.into(), expected: expected.into() }
     }
 
     /// Returns the refusal of a call that exceeds a limit for now.
     pub fn overloaded(what: impl Into<String>, retry_after_ms: u64) -> Self {
-        Rejection::Overloaded {
-            what: what.into(),
-            retry_after_ms,
-        }
+        Rejection::Overloaded { what: what.into(), retry_after_ms }
     }
 }
 

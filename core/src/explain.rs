@@ -52,23 +52,13 @@ impl NextOccurrenceFacts {
         let next = next_after_pause(status, occurrences);
         let after_pause = status.pause.is_some().then_some(next);
         let NextRun::At(next) = next else {
-            return Self {
-                after_pause,
-                ..Self::default()
-            };
+            return Self { after_pause, ..Self::default() };
         };
         let soon = next.plus_millis(CALENDAR_END_WARNING_MS);
-        let over = occurrences
-            .calendars()
-            .last_closed_times()
-            .filter(|(_, end)| *end < soon);
+        let over = occurrences.calendars().last_closed_times().filter(|(_, end)| *end < soon);
         let over = over.map(|(name, end)| (name.to_owned(), end)).collect();
         let Some((name, stretch)) = occurrences.calendars().closed_interval_at(next) else {
-            return Self {
-                after_pause,
-                over,
-                ..Self::default()
-            };
+            return Self { after_pause, over, ..Self::default() };
         };
         Self {
             after_pause,
@@ -94,12 +84,7 @@ pub fn explain_task(
     let Some((task, status)) = task.zip(status) else {
         return Ok(None);
     };
-    let name = task
-        .spec
-        .name
-        .as_ref()
-        .map(|name| format!(" {name:?}"))
-        .unwrap_or_default();
+    let name = task.spec.name.as_ref().map(|name| format!(" {name:?}")).unwrap_or_default();
     let state = match is_waiting(view, id, &status)? {
         true => "WAITING",
         false => status.state.as_str(),
@@ -141,46 +126,26 @@ pub fn is_waiting(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<b
 fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     if status.state.is_ended() {
         if let Some(reason) = &status.fail_reason {
-            let what = if status.kind == ScheduleKind::Chained {
-                "has ended"
-            } else {
-                "did not run"
-            };
+            let what = if status.kind == ScheduleKind::Chained { "has ended" } else { "did not run" };
             lines.push(format!("It {what}: {reason}."));
         }
         return Ok(());
     }
     let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     if let Some(message) = &meta.shutdown {
-        let why = if message.is_empty() {
-            String::new()
-        } else {
-            format!(" ({message})")
-        };
-        lines.push(format!(
-            "The scheduler is shut down{why}. No new runs start until `schedcli start`."
-        ));
+        let why = if message.is_empty() { String::new() } else { format!(" ({message})") };
+        lines.push(format!("The scheduler is shut down{why}. No new runs start until `schedcli start`."));
     }
     if status.state == TaskState::Spooled {
-        lines.push(format!(
-            "It is in the spool, which holds {} operations.",
-            meta.spool_len()
-        ));
+        lines.push(format!("It is in the spool, which holds {} operations.", meta.spool_len()));
     }
     if let Some(pause) = &status.pause {
         let until = match pause.until {
             Some(until) => format!("at {until}"),
             None => "with `schedcli resume`".to_owned(),
         };
-        let note = if pause.note.is_empty() {
-            String::new()
-        } else {
-            format!(" ({})", pause.note)
-        };
-        lines.push(format!(
-            "It has been paused since {}{note} and resumes {until}.",
-            pause.since
-        ));
+        let note = if pause.note.is_empty() { String::new() } else { format!(" ({})", pause.note) };
+        lines.push(format!("It has been paused since {}{note} and resumes {until}.", pause.since));
         if !status.live.is_empty() {
             lines.push("Attempts that are with a worker continue. No other starts before then.".to_owned());
         }
@@ -195,11 +160,7 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
         });
     }
     if let Some(reason) = &status.fail_reason {
-        let what = if status.kind == ScheduleKind::Chained {
-            "will end"
-        } else {
-            "will not run"
-        };
+        let what = if status.kind == ScheduleKind::Chained { "will end" } else { "will not run" };
         lines.push(format!("It {what}: {reason}."));
     }
     Ok(())
@@ -207,10 +168,7 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
 
 fn is_dequeue_spooled(view: &impl View, id: TaskId) -> Result<bool, StorageFault> {
     let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
-    for seq in (meta.spool_head..meta.spool_tail)
-        .rev()
-        .take(SEARCHED_SPOOL_OPERATIONS_MAX)
-    {
+    for seq in (meta.spool_head..meta.spool_tail).rev().take(SEARCHED_SPOOL_OPERATIONS_MAX) {
         let op: Option<SpoolOp> = read_record(view, &Key::Spool(seq), Kind::SpoolOp)?;
         if op.is_some_and(|op| matches!(op.action, SpoolAction::Dequeue { task, .. } if task == id)) {
             return Ok(true);
@@ -229,9 +187,9 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
         // The pause is explained already.
         _ if only_resumed => {}
         NextRun::At(at) => lines.push(format!("It is next due at {at}.")),
-        NextRun::GaveUp { retry_at, .. } => lines.push(format!(
-            "The search for its next run time reached its limit and continues at {retry_at}."
-        )),
+        NextRun::GaveUp { retry_at, .. } => {
+            lines.push(format!("The search for its next run time reached its limit and continues at {retry_at}."))
+        }
         NextRun::Never if status.kind == ScheduleKind::Manual => {
             lines.push("It has no schedule and runs only on request.".into())
         }
@@ -242,10 +200,7 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
     lines.extend(ahead.needs.iter().map(|needs| format!("Its next run needs {needs}.")));
     let bounds = &status.bounds;
     if let Some(count) = bounds.count {
-        lines.push(format!(
-            "{} of its {count} occurrences have passed.",
-            status.occurrences
-        ));
+        lines.push(format!("{} of its {count} occurrences have passed.", status.occurrences));
     }
     if let Some(until) = bounds.until {
         lines.push(format!("Its schedule ends at {until}."));
@@ -267,14 +222,8 @@ fn explain_next_occurrence(status: &TaskStatus, ahead: &NextOccurrenceFacts, lin
         OverlapPolicy::Replace => "replaces that run",
     };
     if has_live_run && status.kind == ScheduleKind::Periodic {
-        let run = if status.policy.needs.is_empty() {
-            "the current"
-        } else {
-            "a released"
-        };
-        lines.push(format!(
-            "If an occurrence comes due before {run} run ends, it {overlap}."
-        ));
+        let run = if status.policy.needs.is_empty() { "the current" } else { "a released" };
+        lines.push(format!("If an occurrence comes due before {run} run ends, it {overlap}."));
     }
 }
 
@@ -385,20 +334,13 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
         let last = view.scan_back(Table::Ended, &from, &to, 1)?.pop();
         Ok(last.and_then(|(key, _)| decode_u64(key.get(10..)?)))
     };
-    let lost = status
-        .lost
-        .last()
-        .copied()
-        .filter(|number| !status.live.contains(number));
+    let lost = status.lost.last().copied().filter(|number| !status.live.contains(number));
     let failed = newest(RunOutcome::Failed)?.max(lost);
     let is_last = failed > newest(RunOutcome::Finished)?;
     // A backfill may have ended since the failure.
     let failing = status.recent.failing_since.map(|_| status.recent.health_run);
     let failing = failing.filter(|number| *number > 0 && !status.live.contains(number));
-    Ok(failed
-        .filter(|_| is_last)
-        .or(failing)
-        .map(|number| RunId { task: id, number }))
+    Ok(failed.filter(|_| is_last).or(failing).map(|number| RunId { task: id, number }))
 }
 
 /// Explains a run. Returns `None` if it does not exist.
@@ -419,11 +361,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     let state = run.state.as_str();
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];
     let because = |text: &str| {
-        if text.is_empty() {
-            String::new()
-        } else {
-            format!(" ({text})")
-        }
+        if text.is_empty() { String::new() } else { format!(" ({text})") }
     };
     let reason = because(&run.reason);
     match run.state {
@@ -435,15 +373,9 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Absent { until } => {
             let why = find_worker_absence(view, &run)?.map(|absence| absence.reason);
-            lines.push(format!(
-                "It waits for its worker until {until}{}.",
-                because(&why.unwrap_or_default())
-            ));
+            lines.push(format!("It waits for its worker until {until}{}.", because(&why.unwrap_or_default())));
         }
-        RunState::Ready => lines.push(format!(
-            "It waits for a worker{}{reason}.",
-            explain_ready_run(view, &run)?
-        )),
+        RunState::Ready => lines.push(format!("It waits for a worker{}{reason}.", explain_ready_run(view, &run)?)),
         RunState::Blocked => lines.push(explain_blocked_run(view, &run)?),
         RunState::Delayed { until } => {
             lines.push(format!("It waits until {until}{reason}."));
@@ -462,9 +394,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
                 let (worker, at, number) = (&attempt.worker, attempt.assigned_at, run.attempts_count);
-                lines.push(format!(
-                    "It was assigned to worker {worker} at {at} (attempt {number})."
-                ));
+                lines.push(format!("It was assigned to worker {worker} at {at} (attempt {number})."));
                 if attempt.is_prefetched {
                     lines.push("The worker had no free slot and prefetched it, so it may still wait there.".to_owned());
                 }
@@ -478,9 +408,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
                     } else {
                         "starts elsewhere"
                     };
-                    lines.push(format!(
-                        "There is {no_contact}. After its lease of {lease}, the run {then}."
-                    ));
+                    lines.push(format!("There is {no_contact}. After its lease of {lease}, the run {then}."));
                     lines.push("If the machine is dead, `schedcli resolve` ends the wait.".to_owned());
                 }
             }
@@ -537,10 +465,7 @@ fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> 
         };
         let (worker, state) = (child.required_worker().unwrap_or_default(), child.state.as_str());
         let separator = if reason.is_empty() { "" } else { ": " };
-        lines.push(format!(
-            "Run {} for worker {worker} is {state}{separator}{reason}.",
-            child.id
-        ));
+        lines.push(format!("Run {} for worker {worker} is {state}{separator}{reason}.", child.id));
     }
     Ok(())
 }
@@ -593,25 +518,16 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         return Ok(format!("{wanted}: no connected worker has access to its namespace"));
     }
     let demands = WorkerRequirements::from_run(run);
-    let mut fit = sessions
-        .iter()
-        .filter(|(_, session)| demands.allows_session(session))
-        .peekable();
+    let mut fit = sessions.iter().filter(|(_, session)| demands.allows_session(session)).peekable();
     if fit.peek().is_none() {
         let dedicated = sessions.iter().filter(|(_, session)| session.dedicated);
         let dedicated: Vec<&str> = dedicated.map(|(_, session)| session.worker.as_str()).collect();
         let dedicated = if dedicated.is_empty() || !run.policy.placement.require.is_empty() {
             String::new()
         } else {
-            format!(
-                "; dedicated workers ({}) take only runs that require one of their labels",
-                join_names(&dedicated)
-            )
+            format!("; dedicated workers ({}) take only runs that require one of their labels", join_names(&dedicated))
         };
-        return Ok(format!(
-            "{wanted}: none of the connected workers ({}) matches{dedicated}",
-            sessions.len()
-        ));
+        return Ok(format!("{wanted}: none of the connected workers ({}) matches{dedicated}", sessions.len()));
     }
     let (mut all, mut free, mut drained) = (0, 0, Vec::new());
     for (id, session) in fit {
@@ -635,10 +551,9 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
     };
     Ok(match free {
         0 if drained.len() == all => format!("{wanted}: all matching workers are drained ({})", join_names(&drained)),
-        0 if !drained.is_empty() => format!(
-            "{wanted}: all {all} matching workers are full, closing, or drained ({})",
-            join_names(&drained)
-        ),
+        0 if !drained.is_empty() => {
+            format!("{wanted}: all {all} matching workers are full, closing, or drained ({})", join_names(&drained))
+        }
         0 => format!("{wanted}: all matching workers ({all}) are full or closing"),
         free => {
             format!("{wanted}: {free} of {all} matching workers have free slots, and one will get it {when}{spare}")
@@ -650,11 +565,7 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
 fn join_names(names: &[&str]) -> String {
     let more = names.len().saturating_sub(NAMED_WORKERS_MAX);
     let first = names[..names.len() - more].join(", ");
-    if more > 0 {
-        format!("{first} and {more} more")
-    } else {
-        first
-    }
+    if more > 0 { format!("{first} and {more} more") } else { first }
 }
 
 /// Returns a run's requirements for a worker, to follow the words "a worker": ` of queue images with gpu=yes`. Empty if any worker will do.
@@ -697,15 +608,13 @@ fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFau
     if let Some((name, rate)) = run.rate().filter(|_| room.taken < u64::from(group.limit)) {
         let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
         let log: Option<StartLog> = read_record(view, &Key::StartLog(&run.namespace, name), Kind::StartLog)?;
-        return Ok(
-            match log.and_then(|log| log.held_until()).filter(|until| *until > meta.now) {
-                Some(until) => format!("It waits with its group {name:?} until {until}, because of a Retry-After."),
-                None => format!(
-                    "It waits for the rate of group {name:?}: {rate}, ready for a worker {}, waiting {}.",
-                    room.reserved, room.blocked
-                ),
-            },
-        );
+        return Ok(match log.and_then(|log| log.held_until()).filter(|until| *until > meta.now) {
+            Some(until) => format!("It waits with its group {name:?} until {until}, because of a Retry-After."),
+            None => format!(
+                "It waits for the rate of group {name:?}: {rate}, ready for a worker {}, waiting {}.",
+                room.reserved, room.blocked
+            ),
+        });
     }
     let (from, to) = Key::blocked_runs_range(&run.namespace, &group.name);
     let first = view.scan(Table::Groups, &from, &to, 1)?.pop();

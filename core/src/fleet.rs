@@ -87,8 +87,5 @@ pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>
     }
     let demands = WorkerRequirements::from_run(parent);
     let suitable = known.into_iter().filter(|session| demands.allows_session(session));
-    Ok(suitable
-        .map(|session| session.worker)
-        .take(limits::CHILDREN_MAX + 1)
-        .collect())
+    Ok(suitable.map(|session| session.worker).take(limits::CHILDREN_MAX + 1).collect())
 }

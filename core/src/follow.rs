@@ -27,11 +27,7 @@ impl FollowedRun {
     /// run, whose duration is no lateness of the follower and does not count towards its deadline.
     pub fn follower_scheduled_at(&self) -> Timestamp {
         match self.origin {
-            Some(RunOrigin::After {
-                scheduled_at,
-                is_backfill: true,
-                ..
-            }) => scheduled_at,
+            Some(RunOrigin::After { scheduled_at, is_backfill: true, .. }) => scheduled_at,
             _ => self.ended_at,
         }
     }

@@ -37,10 +37,7 @@ impl TaskRef {
     pub fn parse(word: &str, namespace: &str) -> Self {
         match word.parse() {
             Ok(id) => TaskRef::Id(TaskId(id)),
-            Err(_) => TaskRef::Name {
-                namespace: namespace.to_owned(),
-                name: word.to_owned(),
-            },
+            Err(_) => TaskRef::Name { namespace: namespace.to_owned(), name: word.to_owned() },
         }
     }
 }

@@ -49,15 +49,9 @@ mod tests {
         assert_eq!(with_margin_ms(SESSION_LEASE_MS), 11_000);
         assert_eq!(default_detached_lease_ms(None), DETACHED_ACTION_LEASE_DEFAULT_MS);
         assert_eq!(default_detached_lease_ms(Some(1000)), SESSION_LEASE_MS);
-        assert_eq!(
-            default_detached_lease_ms(Some(u64::MAX)),
-            DETACHED_ACTION_LEASE_DEFAULT_MS
-        );
+        assert_eq!(default_detached_lease_ms(Some(u64::MAX)), DETACHED_ACTION_LEASE_DEFAULT_MS);
         for period in (12..4000).map(|seconds| seconds * 1000) {
-            assert!(
-                with_margin_ms(default_detached_lease_ms(Some(period))) < period,
-                "{period}"
-            );
+            assert!(with_margin_ms(default_detached_lease_ms(Some(period))) < period, "{period}");
         }
     }
 }

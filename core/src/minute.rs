@@ -69,11 +69,7 @@ mod tests {
     #[test]
     fn minutes_begin_at_full_minutes_also_before_1970() {
         for (at, begins) in [(0, 0), (59_999, 0), (60_000, 60_000), (-1, -60_000), (-60_000, -60_000)] {
-            assert_eq!(
-                start_of_minute(Timestamp::from_millis(at)),
-                Timestamp::from_millis(begins),
-                "{at}"
-            );
+            assert_eq!(start_of_minute(Timestamp::from_millis(at)), Timestamp::from_millis(begins), "{at}");
         }
     }
 

@@ -107,11 +107,7 @@ impl PairingInputs<'_> {
             };
             (generation, found) = (status.generation, catch_panic(search).flatten());
         }
-        Ok(NeededOccurrence {
-            task,
-            generation,
-            at: found,
-        })
+        Ok(NeededOccurrence { task, generation, at: found })
     }
 }
 
@@ -142,12 +138,7 @@ pub fn plan_release(
     let states = read_need_states(view, &run, &status)?;
     let is_decided = states.iter().any(|state| state.status.is_none()) || states.iter().all(NeedState::is_met);
     let generation = status.generation;
-    Ok((is_new || is_decided).then_some(Command::Release {
-        run: id,
-        generation,
-        time_before_jitter,
-        needed,
-    }))
+    Ok((is_new || is_decided).then_some(Command::Release { run: id, generation, time_before_jitter, needed }))
 }
 
 fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, TaskStatus)>, StorageFault> {
@@ -160,20 +151,9 @@ fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, TaskStatus)>,
 /// # Errors
 /// When the tables cannot be read.
 pub fn needing_tasks(view: &impl View, namespace: &str, name: &str) -> Result<Vec<TaskId>, StorageFault> {
-    let (first, last) = (
-        Key::NeededBy(namespace, name, TaskId(0)),
-        Key::NeededBy(namespace, name, TaskId(u64::MAX)),
-    );
-    let keys = view.scan(
-        first.table(),
-        &first.encode(),
-        &last.encode(),
-        limits::DEPENDENTS_MAX as usize,
-    )?;
-    Ok(keys
-        .iter()
-        .filter_map(|(key, _)| decode_trailing_task_id(key))
-        .collect())
+    let (first, last) = (Key::NeededBy(namespace, name, TaskId(0)), Key::NeededBy(namespace, name, TaskId(u64::MAX)));
+    let keys = view.scan(first.table(), &first.encode(), &last.encode(), limits::DEPENDENTS_MAX as usize)?;
+    Ok(keys.iter().filter_map(|(key, _)| decode_trailing_task_id(key)).collect())
 }
 
 /// Returns the runs that have met a run's needs or, before its release, those of the needed occurrences that exist.
@@ -233,13 +213,7 @@ pub(crate) fn read_need_states<'a>(
             Some(at) => outcome_at(view, need.task, at)?,
             None => None,
         };
-        Ok(NeedState {
-            is_forgotten: outcome == Some(OccurrenceOutcome::Finished),
-            name,
-            need,
-            status,
-            run,
-        })
+        Ok(NeedState { is_forgotten: outcome == Some(OccurrenceOutcome::Finished), name, need, status, run })
     };
     status.policy.needs.iter().zip(&run.needs).map(read).collect()
 }
@@ -288,19 +262,14 @@ impl NeedState<'_> {
             _ => None,
         };
         let resume = status.pause.as_ref().map(|_| format!("schedcli resume {task}"));
-        resume
-            .into_iter()
-            .chain(command)
-            .reduce(|first, second| format!("{first} && {second}"))
+        resume.into_iter().chain(command).reduce(|first, second| format!("{first} && {second}"))
     }
 }
 
 /// Describes the needs that are not met, to follow the words "it needs".
 pub(crate) fn describe_unmet(states: &[NeedState<'_>]) -> String {
     let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::describe);
-    unmet
-        .reduce(|all, next| format!("{all}, and {next}"))
-        .unwrap_or_else(|| "runs that finished too late".to_owned())
+    unmet.reduce(|all, next| format!("{all}, and {next}")).unwrap_or_else(|| "runs that finished too late".to_owned())
 }
 
 /// Adds the needs of a run that waits for them, their repairs, and the end of the wait.
@@ -316,14 +285,8 @@ pub(crate) fn explain_wait(view: &impl View, run: &Run, lines: &mut Vec<String>)
             NextRun::At(next) if run.waits_until_next_occurrence() && status.pause.is_none() => until.min(next),
             _ => until,
         };
-        lines.push(format!(
-            "It fails at {until}, unless all that it needs has finished by then."
-        ));
+        lines.push(format!("It fails at {until}, unless all that it needs has finished by then."));
     }
-    lines.extend(
-        states
-            .iter()
-            .filter_map(|state| Some(format!("To repair that: {}", state.repair()?))),
-    );
+    lines.extend(states.iter().filter_map(|state| Some(format!("To repair that: {}", state.repair()?))));
     Ok(())
 }

@@ -19,12 +19,7 @@ impl RunOrigin {
             RunOrigin::After { is_backfill: false, .. } => (false, false, false, true),
             RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. } => (true, true, true, false),
         };
-        Rules {
-            yields,
-            is_sequential,
-            waits_for_resume,
-            is_current,
-        }
+        Rules { yields, is_sequential, waits_for_resume, is_current }
     }
 
     /// Whether the run lets the task's *regular* runs go first. The overlap policy neither skips nor replaces it, nor another run for it.

@@ -53,10 +53,7 @@ impl Span {
 
     /// Returns the occurrences before `from`, and those after `to`.
     pub fn around(&self, from: Timestamp, to: Timestamp) -> [Option<Self>; 2] {
-        [
-            self.within(self.first, from.plus_millis(-1)),
-            self.within(to.plus_millis(1), self.last),
-        ]
+        [self.within(self.first, from.plus_millis(-1)), self.within(to.plus_millis(1), self.last)]
     }
 
     /// Appends a later span if it continues this one. Returns whether it does.
@@ -97,12 +94,7 @@ impl OutcomeRecord {
         self.spans.into_iter().map(move |(distance, length, count, outcome)| {
             let first = last.plus_millis(distance);
             last = first.plus_millis(length);
-            Span {
-                first,
-                last,
-                count,
-                outcome,
-            }
+            Span { first, last, count, outcome }
         })
     }
 }
@@ -128,10 +120,7 @@ pub(crate) fn find_record(
         }
     }
     let (from, to) = Key::outcomes_range(task, is_range, at, Timestamp::MAX);
-    view.scan(Table::Outcomes, &from, &to, 1)?
-        .first()
-        .map(decode)
-        .transpose()
+    view.scan(Table::Outcomes, &from, &to, 1)?.first().map(decode).transpose()
 }
 
 /// Returns the outcome of the occurrence at `scheduled_at`, which includes the jitter. `None` if it has none, or is forgotten. While it
@@ -182,17 +171,10 @@ pub fn list_outcomes(view: &impl View, task: TaskId, until: Timestamp) -> Result
         }
     }
     for range in &mut list.ranges {
-        let inside = list
-            .spans
-            .iter()
-            .filter_map(|span| span.within(range.first, range.last));
+        let inside = list.spans.iter().filter_map(|span| span.within(range.first, range.last));
         range.count = range.count.saturating_sub(inside.map(|span| span.count).sum());
     }
     list.ranges.retain(|range| range.count > 0 && range.first <= until);
-    list.spans = list
-        .spans
-        .iter()
-        .filter_map(|span| span.within(span.first, until))
-        .collect();
+    list.spans = list.spans.iter().filter_map(|span| span.within(span.first, until)).collect();
     Ok(list)
 }

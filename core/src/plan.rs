@@ -90,10 +90,9 @@ pub fn next_run(next: NextOccurrence, now: Timestamp) -> NextRun {
     match next {
         NextOccurrence::At(at) => NextRun::At(at),
         NextOccurrence::Exhausted => NextRun::Never,
-        NextOccurrence::GaveUp { searched_until } => NextRun::GaveUp {
-            retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS),
-            searched_until,
-        },
+        NextOccurrence::GaveUp { searched_until } => {
+            NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
+        }
     }
 }
 
@@ -190,10 +189,7 @@ fn missed_before(status: &TaskStatus, due: &Occurrences<'_>, to: Timestamp, reas
         NextRun::Never => return None,
     };
     let newest = due.latest_in(first, to)?;
-    let left = status
-        .bounds
-        .count
-        .map(|count| count.saturating_sub(status.occurrences));
+    let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
     let (mut last, mut count) = (first, 1);
     while last < newest && count < left.unwrap_or(MISSED_COUNT_MAX) {
         let Some(at) = due.next_after(last).at() else { break };
@@ -238,15 +234,9 @@ pub fn plan_backfill(
     to: Timestamp,
     now: Timestamp,
 ) -> Result<Vec<Timestamp>, Rejection> {
-    let invalid = |field: &str, problem: String| Rejection::Invalid {
-        field: field.into(),
-        problem,
-    };
+    let invalid = |field: &str, problem: String| Rejection::Invalid { field: field.into(), problem };
     if to > now {
-        return Err(invalid(
-            "to",
-            format!("{to} is after now, {now}; the schedule itself runs future occurrences"),
-        ));
+        return Err(invalid("to", format!("{to} is after now, {now}; the schedule itself runs future occurrences")));
     }
     if from > to {
         return Err(invalid("from", format!("{from} is after the end of the range, {to}")));
@@ -273,15 +263,8 @@ pub fn plan_backfill(
         }
     }
     if times.is_empty() {
-        let open = if occurrences.calendars().is_empty() {
-            ""
-        } else {
-            " outside the task's calendars"
-        };
-        return Err(invalid(
-            "from",
-            format!("no occurrence lies between {from} and {to}{open}"),
-        ));
+        let open = if occurrences.calendars().is_empty() { "" } else { " outside the task's calendars" };
+        return Err(invalid("from", format!("no occurrence lies between {from} and {to}{open}")));
     }
     Ok(times)
 }
@@ -361,11 +344,7 @@ pub fn decision_time(status: &TaskStatus, firing_since: Timestamp, now: Timestam
         return now;
     };
     let waited_ms = now.millis_since(cursor).unsigned_abs();
-    let is_too_late = status
-        .policy
-        .run
-        .finish_within_ms
-        .is_some_and(|within| waited_ms > within)
+    let is_too_late = status.policy.run.finish_within_ms.is_some_and(|within| waited_ms > within)
         || status.bounds.expires.is_some_and(|expires| expires < now);
     if is_too_late {
         return now;
@@ -401,12 +380,7 @@ pub fn plan_single_occurrence(
     let closed = calendars.closed_interval_at(cursor).map(|(name, _)| name.to_owned());
     let missed = match closed {
         Some(calendar) if status.kind == ScheduleKind::Periodic => {
-            item.closed = Some(CalendarSkippedRange {
-                first: cursor,
-                last: cursor,
-                count: 1,
-                calendar,
-            });
+            item.closed = Some(CalendarSkippedRange { first: cursor, last: cursor, count: 1, calendar });
             return Some(item);
         }
         Some(calendar) => Some(format!("calendar {calendar:?} closes that time")),
@@ -415,12 +389,7 @@ pub fn plan_single_occurrence(
     match missed {
         None => item.runs.push(cursor),
         Some(reason) => {
-            item.missed = Some(MissedRange {
-                first: cursor,
-                last: cursor,
-                count: 1,
-                reason,
-            });
+            item.missed = Some(MissedRange { first: cursor, last: cursor, count: 1, reason });
         }
     }
     Some(item)
@@ -449,10 +418,7 @@ fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Opti
     if in_grace {
         None
     } else {
-        Some(format!(
-            "{late} late, more than the grace period of {}",
-            format_duration(policy.late_ms_max())
-        ))
+        Some(format!("{late} late, more than the grace period of {}", format_duration(policy.late_ms_max())))
     }
 }
 
@@ -475,12 +441,7 @@ fn plan_calendar_skipped_range(
         }
     };
     let mut item = fire_item_without_runs(id, status, due.calendars(), cursor, next_run(next, now));
-    item.closed = Some(CalendarSkippedRange {
-        first: cursor,
-        last,
-        count,
-        calendar: calendar.to_owned(),
-    });
+    item.closed = Some(CalendarSkippedRange { first: cursor, last, count, calendar: calendar.to_owned() });
     Some(item)
 }
 
@@ -558,11 +519,7 @@ fn decide_overdue_occurrences(
     // The policy selects from all due occurrences. Those from `end` on belong to another item.
     runs.retain(|at| *at < end);
     let last = due.latest_in(cursor, missed_to);
-    let mut missed = last.map(|last| MissedOccurrences {
-        last,
-        to: missed_to,
-        reason,
-    });
+    let mut missed = last.map(|last| MissedOccurrences { last, to: missed_to, reason });
     if runs.is_empty() && missed.is_none() {
         // New zone data or a new release changed the schedule since the cursor was computed: the cursor is no longer an occurrence.
         missed = Some(MissedOccurrences {
@@ -591,10 +548,7 @@ fn select_late_runs(
         MissedRunPolicy::Latest => {
             let newest = due.latest_allowed_by_calendars_in(cursor, fresh_from).unwrap_or(cursor);
             let fresh = matches!(due.next_allowed_by_calendars(newest), NextOccurrence::At(at) if at <= now);
-            (
-                u32::from(!fresh),
-                "the missed-run policy is latest, and a later one was due",
-            )
+            (u32::from(!fresh), "the missed-run policy is latest, and a later one was due")
         }
         MissedRunPolicy::All { max } => (max.min(CATCH_UP_MAX), "more were due than the missed-run policy runs"),
     };

@@ -50,15 +50,8 @@ pub enum ProblemKind {
 
 impl ProblemKind {
     /// All kinds.
-    pub const ALL: [Self; 7] = [
-        Self::Cluster,
-        Self::Undelivered,
-        Self::Failing,
-        Self::Waiting,
-        Self::Missed,
-        Self::Slow,
-        Self::Queue,
-    ];
+    pub const ALL: [Self; 7] =
+        [Self::Cluster, Self::Undelivered, Self::Failing, Self::Waiting, Self::Missed, Self::Slow, Self::Queue];
     /// The kinds that the leader observes. They close only when their cause ends, so they cannot be dismissed.
     pub const OBSERVED: [Self; 3] = [Self::Cluster, Self::Waiting, Self::Slow];
 
@@ -90,11 +83,7 @@ pub struct ProblemId {
 impl ProblemId {
     /// Returns the id with these parts.
     pub fn new(kind: ProblemKind, namespace: &str, subject: impl ToString) -> Self {
-        Self {
-            kind,
-            namespace: namespace.to_owned(),
-            subject: subject.to_string(),
-        }
+        Self { kind, namespace: namespace.to_owned(), subject: subject.to_string() }
     }
 
     /// Reads `KIND:SUBJECT`.
@@ -109,18 +98,10 @@ impl ProblemId {
         let Some(queue) = status.shared_queue() else {
             return Self::new(kind, &status.namespace, task);
         };
-        let own = status
-            .policy
-            .notify
-            .iter()
-            .filter(|rule| !matches!(rule, NotifyRule::End(_)));
+        let own = status.policy.notify.iter().filter(|rule| !matches!(rule, NotifyRule::End(_)));
         let own: Vec<String> = own.map(NotifyRule::to_string).collect();
         let subject = format!("{queue}-{:08x}", stable_hash(own.join(" ").as_bytes()) as u32);
-        let kind = if kind == ProblemKind::Waiting {
-            kind
-        } else {
-            ProblemKind::Queue
-        };
+        let kind = if kind == ProblemKind::Waiting { kind } else { ProblemKind::Queue };
         Self::new(kind, &status.namespace, subject)
     }
 
@@ -152,13 +133,8 @@ impl TaskStatus {
     /// Returns the queue whose problem the task shares: an application submits thousands of tasks that run once, and they fail together.
     /// Tasks without a queue that run once and have no name share the empty one.
     pub fn shared_queue(&self) -> Option<&str> {
-        let queue = self
-            .queue
-            .as_deref()
-            .filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
-        queue
-            .or((!self.is_named).then_some(""))
-            .filter(|_| self.kind == ScheduleKind::OneShot)
+        let queue = self.queue.as_deref().filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
+        queue.or((!self.is_named).then_some("")).filter(|_| self.kind == ScheduleKind::OneShot)
     }
 }
 
@@ -188,16 +164,9 @@ impl Report {
     /// The tables cannot be read.
     pub fn for_task(view: &impl View, id: TaskId, text: String) -> Result<Self, StorageFault> {
         let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
-        let (title, name) = task
-            .map(|task| (task.spec.job_title(), task.spec.name))
-            .unwrap_or_default();
+        let (title, name) = task.map(|task| (task.spec.job_title(), task.spec.name)).unwrap_or_default();
         let name = display_name(name.as_deref(), title.as_deref(), id);
-        Ok(Self {
-            name,
-            text,
-            task: Some(id),
-            ..Self::default()
-        })
+        Ok(Self { name, text, task: Some(id), ..Self::default() })
     }
 
     /// Returns name and text.
@@ -208,12 +177,7 @@ impl Report {
     /// Returns the report that closes the problem of this one.
     #[must_use]
     pub fn into_closing(self, text: String) -> Self {
-        Self {
-            name: self.name,
-            text,
-            task: self.task,
-            ..Self::default()
-        }
+        Self { name: self.name, text, task: self.task, ..Self::default() }
     }
 }
 
@@ -263,15 +227,7 @@ pub(crate) struct Announcement {
 impl Problem {
     /// Returns a problem that no receiver has got yet.
     pub fn new(id: ProblemId, report: Report, since: Timestamp) -> Self {
-        Self {
-            id,
-            report,
-            reports: 1,
-            since,
-            reported_at: since,
-            receivers: Vec::new(),
-            announced_at: since,
-        }
+        Self { id, report, reports: 1, since, reported_at: since, receivers: Vec::new(), announced_at: since }
     }
 
     /// Reads an open problem.
@@ -288,27 +244,14 @@ impl Problem {
     /// The tables cannot be read.
     pub fn scan(view: &impl View, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> Result<Vec<Self>, StorageFault> {
         let pairs = view.scan(Table::Notices, &from, &to, limit)?;
-        pairs
-            .iter()
-            .map(|(key, value)| decode_record(Table::Notices, key, Kind::Problem, value))
-            .collect()
+        pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, Kind::Problem, value)).collect()
     }
 
     /// Reads the first problems that the failures of a queue have opened ([`ProblemId::for_task`]).
     pub(crate) fn of_queue(view: &impl View, namespace: &str, queue: &str) -> Result<Vec<Self>, StorageFault> {
-        let key = |end| {
-            ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-{end}"))
-                .key()
-                .encode()
-        };
+        let key = |end| ProblemId::new(ProblemKind::Queue, namespace, format!("{queue}-{end}")).key().encode();
         let mut found = Self::scan(view, (key("0"), key("g")), crate::limits::ITEMS_PER_COMMAND_MAX)?;
-        found.retain(|problem| {
-            problem
-                .id
-                .subject
-                .rsplit_once('-')
-                .is_some_and(|(name, _)| name == queue)
-        });
+        found.retain(|problem| problem.id.subject.rsplit_once('-').is_some_and(|(name, _)| name == queue));
         Ok(found)
     }
 
@@ -332,8 +275,7 @@ impl Problem {
 
     /// Differences of times count in both directions, here and below: the clock may have been set back.
     pub(crate) fn is_quiet(&self, now: Timestamp) -> bool {
-        self.quiet_ms()
-            .is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
+        self.quiet_ms().is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
     }
 
     /// Whether the newest report has made the problem of a queue worth another message.
@@ -356,11 +298,7 @@ impl Problem {
         receivers.retain(|to| ProblemId::for_receiver(namespace, to) != self.id);
         let mut new = Vec::new();
         for to in &receivers {
-            let channel = to
-                .channel()
-                .map(|name| Channel::read(view, name))
-                .transpose()?
-                .flatten();
+            let channel = to.channel().map(|name| Channel::read(view, name)).transpose()?.flatten();
             let has_changed =
                 channel.is_some_and(|channel| self.announced_at < channel.changed_at && channel.changed_at <= now);
             if has_changed || !self.receivers.contains(to) {
@@ -369,11 +307,7 @@ impl Problem {
         }
         let is_old = now.millis_since(self.announced_at).abs() >= REMINDER_INTERVAL_MS;
         let is_reminder = !receivers.is_empty() && (is_old || self.has_doubled());
-        Ok(Announcement {
-            receivers,
-            new,
-            is_reminder,
-        })
+        Ok(Announcement { receivers, new, is_reminder })
     }
 }
 
@@ -398,11 +332,7 @@ pub fn find_receivers(
         }
     }
     if !rules.contains(&NotifyRule::NoDefault) && receivers.iter().all(|to| to.channel().is_none()) {
-        receivers.extend(
-            default_channels(view, namespace)?
-                .into_iter()
-                .map(NotifyTarget::Channel),
-        );
+        receivers.extend(default_channels(view, namespace)?.into_iter().map(NotifyTarget::Channel));
     }
     Ok(receivers)
 }

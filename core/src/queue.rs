@@ -87,16 +87,12 @@ impl Run {
 
     /// Returns the id of the *line* in which it waits for a slot, which is the queue of its application.
     pub fn queue_line(&self) -> Option<u64> {
-        Some(identity_hash(
-            &Key::Queue(&self.namespace, self.application_queue()?).encode(),
-        ))
+        Some(identity_hash(&Key::Queue(&self.namespace, self.application_queue()?).encode()))
     }
 
     /// Returns the id of the line in which it waits for its group.
     pub fn group_line(&self) -> Option<u64> {
-        Some(identity_hash(
-            &Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode(),
-        ))
+        Some(identity_hash(&Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode()))
     }
 
     /// Returns the counter that includes the run.
@@ -116,9 +112,7 @@ impl Run {
 impl TaskStatus {
     /// Returns the queue of a job.
     pub fn job_queue(&self) -> Option<&str> {
-        self.queue
-            .as_deref()
-            .filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
+        self.queue.as_deref().filter(|name| self.kind == ScheduleKind::OneShot && is_application_queue(name))
     }
 
     /// Returns the counter that includes a job while it has no live run.

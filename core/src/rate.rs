@@ -28,11 +28,7 @@ impl Rate {
     /// Reads `10/s` or `5/10s`.
     pub fn parse(text: &str) -> Option<Self> {
         let (starts, window) = text.split_once('/')?;
-        let one = if window.starts_with(char::is_lowercase) {
-            "1"
-        } else {
-            ""
-        };
+        let one = if window.starts_with(char::is_lowercase) { "1" } else { "" };
         let window_ms = i64::try_from(parse_duration(&format!("{one}{window}")).ok()?).ok()?;
         let starts = starts.parse().ok()?;
         (starts > 0 && (1..=WINDOW_MS_MAX).contains(&window_ms)).then_some(Self { starts, window_ms })
@@ -42,9 +38,7 @@ impl Rate {
 impl fmt::Display for Rate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let window = format_duration(self.window_ms.unsigned_abs());
-        let unit = window
-            .strip_prefix('1')
-            .filter(|unit| unit.chars().all(char::is_lowercase));
+        let unit = window.strip_prefix('1').filter(|unit| unit.chars().all(char::is_lowercase));
         write!(f, "{}/{}", self.starts, unit.unwrap_or(&window))
     }
 }
@@ -69,20 +63,14 @@ impl StartLog {
     /// Forgets what no longer counts. Times in the future are from before the clock was set back. They count if they are less than a window
     /// ahead, so a small correction keeps a monthly quota, and a large one blocks nothing for long.
     pub fn advance_to(&mut self, now: Timestamp) {
-        self.entries
-            .retain(|starts| now.millis_since(starts.last).abs() < starts.window_ms);
+        self.entries.retain(|starts| now.millis_since(starts.last).abs() < starts.window_ms);
         self.hold = self.hold.filter(|(since, until)| (*since..*until).contains(&now));
     }
 
     /// Returns the earliest time of a start, if `reserved` others come first. `None` if those alone use up the rate.
     pub fn next_start(&self, rate: Rate, reserved: u64) -> Option<Timestamp> {
         let mut left = u64::from(rate.starts).checked_sub(reserved + 1)?;
-        let end = |starts: &Starts| {
-            (
-                starts.last.plus_millis(starts.window_ms.min(rate.window_ms)),
-                starts.count,
-            )
-        };
+        let end = |starts: &Starts| (starts.last.plus_millis(starts.window_ms.min(rate.window_ms)), starts.count);
         let mut ends: Vec<_> = self.entries.iter().map(end).collect();
         ends.sort_unstable();
         let held_until = self.held_until().unwrap_or(Timestamp::MIN);
@@ -105,11 +93,7 @@ impl StartLog {
                 starts.count += 1;
                 (starts.last, starts.window_ms) = (now, starts.window_ms.max(window_ms));
             }
-            None => self.entries.push(Starts {
-                last: now,
-                count: 1,
-                window_ms,
-            }),
+            None => self.entries.push(Starts { last: now, count: 1, window_ms }),
         }
     }
 
@@ -126,10 +110,7 @@ impl StartLog {
 
     /// Returns when the log can be deleted.
     pub fn expires_at(&self) -> Timestamp {
-        let ends = self
-            .entries
-            .iter()
-            .map(|starts| starts.last.plus_millis(starts.window_ms));
+        let ends = self.entries.iter().map(|starts| starts.last.plus_millis(starts.window_ms));
         ends.chain(self.held_until()).max().unwrap_or(Timestamp::MIN)
     }
 }
@@ -176,12 +157,7 @@ mod tests {
                 times.push(now.as_millis());
                 assert!(log.entries.len() <= 35, "{text}");
             }
-            assert!(
-                times
-                    .windows(count + 1)
-                    .all(|run| run[count] - run[0] >= rate.window_ms),
-                "{text}"
-            );
+            assert!(times.windows(count + 1).all(|run| run[count] - run[0] >= rate.window_ms), "{text}");
             assert!(now.as_millis() < 5200 * rate.window_ms / count as i64, "{text}");
         }
     }

@@ -43,10 +43,7 @@ impl RunOrigin {
 
     /// Whether a backfill created the run, or began the chain that it belongs to.
     pub fn is_backfill(&self) -> bool {
-        matches!(
-            self,
-            RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. }
-        )
+        matches!(self, RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. })
     }
 }
 
@@ -130,10 +127,7 @@ impl RunState {
 
     /// Whether the run uses group capacity: it has started or may start at any moment.
     pub fn uses_capacity(self) -> bool {
-        matches!(
-            self,
-            RunState::Ready | RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded
-        )
+        matches!(self, RunState::Ready | RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded)
     }
 
     /// Whether the run has ended. Only a retry by an operator revives it.
@@ -283,9 +277,7 @@ impl RunResult {
 
 /// Truncates a reason to the length that a record holds.
 pub fn truncate_reason(reason: &str) -> &str {
-    let end = (0..=limits::TEXT_BYTES_MAX.min(reason.len()))
-        .rev()
-        .find(|end| reason.is_char_boundary(*end));
+    let end = (0..=limits::TEXT_BYTES_MAX.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
     &reason[..end.unwrap_or(0)]
 }
 

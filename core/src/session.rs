@@ -103,11 +103,7 @@ pub fn serves_users(queues: &BTreeSet<String>) -> bool {
 impl Session {
     /// Returns its slots for runs of users.
     pub fn user_slots(&self) -> u64 {
-        if serves_users(&self.queues) {
-            self.slots.into()
-        } else {
-            0
-        }
+        if serves_users(&self.queues) { self.slots.into() } else { 0 }
     }
 }
 

@@ -205,9 +205,7 @@ impl RetryPolicy {
         for _ in 1..tries_done.min(64) {
             delay = (delay * u128::from(self.factor_percent) / 100).min(u128::from(self.delay_ms_max));
         }
-        let longest = u64::try_from(delay + delay / 4)
-            .unwrap_or(u64::MAX)
-            .min(self.delay_ms_max);
+        let longest = u64::try_from(delay + delay / 4).unwrap_or(u64::MAX).min(self.delay_ms_max);
         let parts = [run.task.0, run.number, tries_done.into()];
         let random = parts.into_iter().fold(0, |hash, part| splitmix64_finalize(hash ^ part));
         longest - random % (longest / 5 + 1)
@@ -241,11 +239,7 @@ impl Default for Retention {
 impl Retention {
     /// Returns the age at which a run with this ending is deleted, in milliseconds. A task is deleted with the last run that it can have.
     pub fn age_ms_max(&self, finished: bool) -> i64 {
-        let age = if finished {
-            self.finished_age_ms_max
-        } else {
-            self.failed_age_ms_max
-        };
+        let age = if finished { self.finished_age_ms_max } else { self.failed_age_ms_max };
         i64::try_from(age).unwrap_or(i64::MAX)
     }
 }

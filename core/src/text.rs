@@ -13,10 +13,7 @@ pub fn is_valid_name(text: &str) -> bool {
 /// that what is checked is what is sent.
 pub fn is_mail_address(text: &str) -> bool {
     let atom = |atom: &str| {
-        !atom.is_empty()
-            && atom
-                .bytes()
-                .all(|b| b.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&b))
+        !atom.is_empty() && atom.bytes().all(|b| b.is_ascii_alphanumeric() || b"!#$%&'*+-/=?^_`{|}~".contains(&b))
     };
     let label = |label: &str| {
         (1..=63).contains(&label.len())
@@ -56,9 +53,7 @@ pub fn mask_passwords(text: &str) -> String {
         shown.push_str(scheme);
         let is_end = |c: char| c.is_whitespace() || "/?#\"'".contains(c);
         let (authority, path) = address.split_at(address.find(is_end).unwrap_or(address.len()));
-        let secret = authority
-            .rsplit_once('@')
-            .and_then(|(login, host)| Some((login.split_once(':')?.0, host)));
+        let secret = authority.rsplit_once('@').and_then(|(login, host)| Some((login.split_once(':')?.0, host)));
         match secret {
             Some((user, host)) => shown.extend([user, ":", MASK, "@", host]),
             None => shown.push_str(authority),
@@ -73,9 +68,7 @@ pub fn mask_passwords(text: &str) -> String {
 pub fn decode_text_with_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
     let wide = |unit: fn([u8; 2]) -> u16| {
         let units = bytes[2..].chunks_exact(2).map(|pair| unit([pair[0], pair[1]]));
-        let text: String = char::decode_utf16(units)
-            .map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER))
-            .collect();
+        let text: String = char::decode_utf16(units).map(|c| c.unwrap_or(char::REPLACEMENT_CHARACTER)).collect();
         text.into_bytes()
     };
     match bytes {
@@ -125,10 +118,7 @@ pub fn closest_match<'a>(word: &str, known: &[&'a str]) -> Option<&'a str> {
         return None;
     }
     let word = word.to_ascii_lowercase().replace('-', "_");
-    let near = known
-        .iter()
-        .map(|other| (edit_distance(&word, &other.to_ascii_lowercase()), *other))
-        .min()?;
+    let near = known.iter().map(|other| (edit_distance(&word, &other.to_ascii_lowercase()), *other)).min()?;
     (near.0 <= (near.1.len() / 3).max(2)).then_some(near.1)
 }
 
@@ -209,10 +199,7 @@ mod tests {
     #[test]
     fn passwords_of_web_addresses_are_masked() {
         for (text, shown) in [
-            (
-                "GET https://ann:pa:ss@x.org/a?b=c:d@e",
-                "GET https://ann:***@x.org/a?b=c:d@e",
-            ),
+            ("GET https://ann:pa:ss@x.org/a?b=c:d@e", "GET https://ann:***@x.org/a?b=c:d@e"),
             ("http://a:b@x http://:c@y", "http://a:***@x http://:***@y"),
             ("http://ann@x.org:80/", "http://ann@x.org:80/"),
             ("a: b@c", "a: b@c"),
@@ -224,15 +211,7 @@ mod tests {
     #[test]
     fn only_absolute_http_urls_are_accepted() {
         assert!(is_http_url("https://example.org/a?b") && is_http_url("http://x"));
-        for bad in [
-            "",
-            "x",
-            "ftp://x",
-            "https://",
-            "http:///x",
-            "https://a b",
-            "http://a\nb",
-        ] {
+        for bad in ["", "x", "ftp://x", "https://", "http:///x", "https://a b", "http://a\nb"] {
             assert!(!is_http_url(bad), "{bad}");
         }
     }

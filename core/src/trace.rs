@@ -26,34 +26,21 @@ impl TraceContext {
         let (mut trace, mut span) = ([0; 16], [0; 8]);
         trace.copy_from_slice(&hash[..16]);
         span.copy_from_slice(&hash[16..24]);
-        Self {
-            trace: u128::from_be_bytes(trace).max(1),
-            span: u64::from_be_bytes(span).max(1),
-            sampled,
-        }
+        Self { trace: u128::from_be_bytes(trace).max(1), span: u64::from_be_bytes(span).max(1), sampled }
     }
 
     /// Returns a span below this one, in the same trace. Its id depends only on this span and `seed`.
     #[must_use]
     pub fn child(self, seed: &[u8]) -> Self {
         let seed = [&self.trace.to_be_bytes()[..], &self.span.to_be_bytes(), seed].concat();
-        Self {
-            span: Self::new(&seed, self.sampled).span,
-            ..self
-        }
+        Self { span: Self::new(&seed, self.sampled).span, ..self }
     }
 }
 
 /// `00-TRACE-SPAN-FLAGS`, in hexadecimal.
 impl fmt::Display for TraceContext {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(
-            f,
-            "00-{:032x}-{:016x}-{:02x}",
-            self.trace,
-            self.span,
-            u8::from(self.sampled)
-        )
+        write!(f, "00-{:032x}-{:016x}-{:02x}", self.trace, self.span, u8::from(self.sampled))
     }
 }
 
@@ -82,11 +69,7 @@ impl FromStr for TraceContext {
         if !is_known || trace == 0 || span == 0 {
             return Err(ParseTraceContextError);
         }
-        Ok(Self {
-            trace,
-            span,
-            sampled: flags & 1 == 1,
-        })
+        Ok(Self { trace, span, sampled: flags & 1 == 1 })
     }
 }
 
@@ -103,10 +86,7 @@ mod tests {
         assert_eq!(context.to_string(), TEXT);
         // Unknown flags are dropped, and fields of a later version ignored.
         let unsampled = TEXT.replace("-01", "-fe");
-        assert_eq!(
-            unsampled.parse::<TraceContext>().unwrap().to_string(),
-            TEXT.replace("-01", "-00")
-        );
+        assert_eq!(unsampled.parse::<TraceContext>().unwrap().to_string(), TEXT.replace("-01", "-00"));
         let later = format!("{}-more", TEXT.replacen("00", "01", 1));
         assert_eq!(later.parse(), Ok(context));
     }

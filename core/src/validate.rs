@@ -75,22 +75,11 @@ fn id_digits(text: &str) -> Option<&str> {
 fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection> {
     let kind = ScheduleKind::from_schedule(schedule);
     let has_its_own_times = !matches!(schedule, Schedule::Now | Schedule::After { .. } | Schedule::Manual);
-    let Bounds {
-        not_before,
-        until,
-        expires,
-        count,
-        jitter,
-        calendars,
-        on_closed,
-    } = bounds;
+    let Bounds { not_before, until, expires, count, jitter, calendars, on_closed } = bounds;
     let only_periodic = "goes with a schedule that recurs: every, cron or rrule";
     for (field, at) in [("not_before", not_before), ("until", until), ("expires", expires)] {
         if at.is_some_and(|at| at <= Timestamp::MIN || at >= Timestamp::MAX) {
-            return Err(Rejection::invalid(
-                format!("schedule.{field}"),
-                "is outside the years 1 to 9999",
-            ));
+            return Err(Rejection::invalid(format!("schedule.{field}"), "is outside the years 1 to 9999"));
         }
     }
     if kind != ScheduleKind::Periodic {
@@ -113,10 +102,7 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
     if *on_closed != ClosedTimePolicy::Skip && (calendars.is_empty() || kind != ScheduleKind::Periodic) {
         return Err(Rejection::invalid(
             "schedule.on_closed",
-            format!(
-                "{} goes with a calendar, and a schedule that recurs: cron or rrule",
-                on_closed.as_str()
-            ),
+            format!("{} goes with a calendar, and a schedule that recurs: cron or rrule", on_closed.as_str()),
         ));
     }
     if kind != ScheduleKind::OneShot && expires.is_some() {
@@ -128,16 +114,10 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
     if let (Some(from), Some(to)) = (not_before, until)
         && from > to
     {
-        return Err(Rejection::invalid(
-            "schedule.until",
-            format!("{to} is before not_before, {from}"),
-        ));
+        return Err(Rejection::invalid("schedule.until", format!("{to} is before not_before, {from}")));
     }
     if *count == Some(0) {
-        return Err(Rejection::invalid(
-            "schedule.count",
-            "is 0; expected at least 1, for example 10",
-        ));
+        return Err(Rejection::invalid("schedule.count", "is 0; expected at least 1, for example 10"));
     }
     if let Some(jitter) = jitter {
         if jitter.ms == 0 {
@@ -151,18 +131,12 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
 fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
     if calendars.len() > limits::TASK_CALENDARS_MAX {
         let (given, most) = (calendars.len(), limits::TASK_CALENDARS_MAX);
-        return Err(Rejection::invalid(
-            "schedule.calendars",
-            format!("{given} given, at most {most}"),
-        ));
+        return Err(Rejection::invalid("schedule.calendars", format!("{given} given, at most {most}")));
     }
     for (index, calendar) in calendars.iter().enumerate() {
         validate_name("schedule.calendars", calendar)?;
         if calendars[..index].contains(calendar) {
-            return Err(Rejection::invalid(
-                "schedule.calendars",
-                format!("{calendar:?} is given twice"),
-            ));
+            return Err(Rejection::invalid("schedule.calendars", format!("{calendar:?} is given twice")));
         }
     }
     Ok(())
@@ -183,10 +157,7 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
         ));
     }
     if let Some(day) = calendar.days.iter().find(|day| !SUPPORTED_DAYS.contains(*day)) {
-        return Err(Rejection::invalid(
-            "days",
-            format!("{day} days from 1970-01-01 is outside the years 1 to 9999"),
-        ));
+        return Err(Rejection::invalid("days", format!("{day} days from 1970-01-01 is outside the years 1 to 9999")));
     }
     for Interval { from, to } in &calendar.intervals {
         if from >= to {
@@ -196,10 +167,7 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
             ));
         }
         if *from <= Timestamp::MIN || *to >= Timestamp::MAX {
-            return Err(Rejection::invalid(
-                "intervals",
-                format!("{from} to {to} is outside the years 1 to 9999"),
-            ));
+            return Err(Rejection::invalid("intervals", format!("{from} to {to} is outside the years 1 to 9999")));
         }
     }
     calendar.source.as_deref().map_or(Ok(()), validate_calendar_source)
@@ -211,9 +179,7 @@ pub fn validate_calendar(calendar: &CalendarSpec) -> Result<(), Rejection> {
 /// Names the field, what is wrong with it, and what would be accepted.
 pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection> {
     let (url, most) = (&source.url, limits::NOTIFY_URL_BYTES_MAX);
-    let is_file = source
-        .file_path()
-        .is_some_and(|path| path.len() > 1 && path.starts_with('/'));
+    let is_file = source.file_path().is_some_and(|path| path.len() > 1 && path.starts_with('/'));
     if url.len() > most || url.chars().any(char::is_control) || !(is_http_url(url) || is_file) {
         let problem = format!(
             "{:?} is not the address of a calendar; expected https://, http:// or file:///, and at most {most} bytes",
@@ -224,11 +190,7 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
     if !source.zone.is_empty() {
         validate_name("tz", &source.zone)?;
     }
-    for (field, texts) in [
-        ("only", &source.only),
-        ("except", &source.except),
-        ("open", &source.open),
-    ] {
+    for (field, texts) in [("only", &source.only), ("except", &source.except), ("open", &source.open)] {
         if texts.len() > limits::CALENDAR_SOURCE_FILTERS_MAX {
             let (given, most) = (texts.len(), limits::CALENDAR_SOURCE_FILTERS_MAX);
             return Err(Rejection::invalid(field, format!("{given} given, at most {most}")));
@@ -245,10 +207,7 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
 pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::NAME_BYTES_MAX;
     if text.is_empty() || text.len() > most {
-        return Err(Rejection::invalid(
-            field,
-            format!("has {} bytes, expected 1 to {most}", text.len()),
-        ));
+        return Err(Rejection::invalid(field, format!("has {} bytes, expected 1 to {most}", text.len())));
     }
     if text.chars().any(char::is_control) {
         let problem = format!("{text:?} contains a control character; expected for example \"nightly\"");
@@ -268,10 +227,7 @@ pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
 pub fn validate_text(field: &str, text: &str) -> Result<(), Rejection> {
     let most = limits::TEXT_BYTES_MAX;
     if text.len() > most {
-        return Err(Rejection::invalid(
-            field,
-            format!("has {} bytes, at most {most}", text.len()),
-        ));
+        return Err(Rejection::invalid(field, format!("has {} bytes, at most {most}", text.len())));
     }
     Ok(())
 }
@@ -344,11 +300,7 @@ pub fn validate_duration(field: &str, ms: u64) -> Result<(), Rejection> {
     if ms > limits::DURATION_MS_MAX {
         return Err(Rejection::invalid(
             field,
-            format!(
-                "{} is more than {}",
-                format_duration(ms),
-                format_duration(limits::DURATION_MS_MAX)
-            ),
+            format!("{} is more than {}", format_duration(ms), format_duration(limits::DURATION_MS_MAX)),
         ));
     }
     Ok(())
@@ -376,26 +328,12 @@ mod tests {
 
     #[test]
     fn calendar_source_accepts_only_http_and_local_file_urls() {
-        let source = |url: &str| CalendarSource {
-            url: url.to_owned(),
-            ..CalendarSource::default()
-        };
-        for good in [
-            "https://ann:secret@example.org/a.ics?key=x",
-            "http://10.0.0.1:8080",
-            "file:///etc/sched/a.ics",
-        ] {
+        let source = |url: &str| CalendarSource { url: url.to_owned(), ..CalendarSource::default() };
+        for good in ["https://ann:secret@example.org/a.ics?key=x", "http://10.0.0.1:8080", "file:///etc/sched/a.ics"] {
             assert_eq!(validate_calendar_source(&source(good)), Ok(()), "{good}");
         }
         let long = format!("https://example.org/{}", "x".repeat(limits::NOTIFY_URL_BYTES_MAX));
-        for bad in [
-            "",
-            "webcal://example.org",
-            "file:///",
-            "file://host/a",
-            "file:///a\nb",
-            long.as_str(),
-        ] {
+        for bad in ["", "webcal://example.org", "file:///", "file://host/a", "file:///a\nb", long.as_str()] {
             let refusal = validate_calendar_source(&source(bad)).expect_err(bad).to_string();
             assert!(refusal.starts_with("url: ") && refusal.len() < 300, "{refusal}");
         }
@@ -409,10 +347,7 @@ mod tests {
     #[test]
     fn reminder_schedule_outside_supported_years_is_rejected() {
         let alarm = |event: i64, before_ms: u64| {
-            validate_schedule(&Schedule::Before {
-                event: Timestamp::from_millis(event),
-                before_ms,
-            })
+            validate_schedule(&Schedule::Before { event: Timestamp::from_millis(event), before_ms })
         };
         assert_eq!(alarm(10, 20), Ok(()));
         assert!(alarm(10, u64::MAX).is_err());

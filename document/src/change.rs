@@ -79,11 +79,7 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
     };
     let mut given = Map::new();
     for (key, value) in entries {
-        let place = if place.is_empty() {
-            key.clone()
-        } else {
-            format!("{place}.{key}")
-        };
+        let place = if place.is_empty() { key.clone() } else { format!("{place}.{key}") };
         if value.is_null() {
             check_field_path(&place)?;
         } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {

@@ -17,19 +17,13 @@ pub fn parse_day_range(text: &str) -> Result<RangeInclusive<i32>, String> {
     let problem = |what: &str| format!("{text:?} {what}");
     let (first, last) = text.split_once("..").unwrap_or((text, text));
     let (Some(first), Some(last)) = (parse_epoch_day(first.trim()), parse_epoch_day(last.trim())) else {
-        return Err(problem(
-            "is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26",
-        ));
+        return Err(problem("is not a day; expected for example 2027-01-01, or 2027-12-24..2027-12-26"));
     };
     if first > last {
-        return Err(problem(
-            "ends before it begins; expected for example 2027-12-24..2027-12-26",
-        ));
+        return Err(problem("ends before it begins; expected for example 2027-12-24..2027-12-26"));
     }
     if last - first >= RANGE_DAYS_MAX {
-        return Err(problem(
-            "is longer than a calendar may be; expected for example 2027-12-24..2027-12-26",
-        ));
+        return Err(problem("is longer than a calendar may be; expected for example 2027-12-24..2027-12-26"));
     }
     Ok(first..=last)
 }
@@ -56,9 +50,7 @@ pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
 /// # Errors
 /// When a text is neither, or the zone is unknown.
 pub fn parse_open_times(texts: &[String], zone: &str, zones: &dyn Zones) -> Result<Vec<Interval>, String> {
-    let local = zones
-        .zone(zone)
-        .ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
+    let local = zones.zone(zone).ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
     let mut open = Vec::new();
     for text in texts {
         if text.contains('/') {

@@ -28,11 +28,7 @@ pub fn differences(
         ("bounds", is_same_bounds(&wanted.bounds, &stored.bounds)),
         ("time zone", wanted.zone == stored.zone),
     ];
-    parts
-        .iter()
-        .filter(|(_, is_same)| !is_same)
-        .map(|(part, _)| *part)
-        .collect()
+    parts.iter().filter(|(_, is_same)| !is_same).map(|(part, _)| *part).collect()
 }
 
 /// Whether both bound occurrences alike; the seed of the jitter is the cluster's own.

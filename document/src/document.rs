@@ -119,12 +119,7 @@ impl Document {
         let key = |name: &str, item: &String| match name.ends_with("env") {
             true => item.split('=').next().unwrap_or_default().to_owned(),
             // The names of headers have no case.
-            false => item
-                .split(['=', ':'])
-                .next()
-                .unwrap_or_default()
-                .trim()
-                .to_ascii_lowercase(),
+            false => item.split(['=', ':']).next().unwrap_or_default().trim().to_ascii_lowercase(),
         };
         for (given, instead) in [
             (name::ACTION_ENV, name::ACTION_SECRET_ENV),
@@ -324,11 +319,7 @@ pub(crate) struct SectionVisitor<'a> {
 impl<'de> Deserialize<'de> for Document {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         let mut document = Document::default();
-        let reading = SectionVisitor {
-            document: &mut document,
-            prefix: "",
-            tasks: None,
-        };
+        let reading = SectionVisitor { document: &mut document, prefix: "", tasks: None };
         reading.deserialize(deserializer)?;
         Ok(document)
     }
@@ -369,11 +360,7 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
             if seen.contains(&key) {
                 return Err(de::Error::custom(format!("duplicate field `{key}`")));
             }
-            let key_name = if self.prefix == "schedule." && key == "calendar" {
-                "calendars"
-            } else {
-                &key
-            };
+            let key_name = if self.prefix == "schedule." && key == "calendar" { "calendars" } else { &key };
             let name = format!("{}{key_name}", self.prefix);
             let prefix = format!("{name}.");
             if self.visit_secrets(&name, &mut map)? {
@@ -386,11 +373,7 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
                 let items = map.next_value_seed(FieldValueVisitor { form, in_list })?;
                 self.document.extend(field, items);
             } else if fields().iter().any(|field| field.name.starts_with(&prefix)) {
-                map.next_value_seed(SectionVisitor {
-                    document: self.document,
-                    prefix: &prefix,
-                    tasks: None,
-                })?;
+                map.next_value_seed(SectionVisitor { document: self.document, prefix: &prefix, tasks: None })?;
             } else if let Some(tasks) = self.tasks.as_mut().filter(|_| key == TASKS_KEY) {
                 **tasks = Some(map.next_value()?);
             } else if is_previous_field_cron(&seen) && is_part_of_cron(&key) {
@@ -414,9 +397,7 @@ impl SectionVisitor<'_> {
             "action.headers" => (name::ACTION_HEADER, ": ", name::ACTION_SECRET_HEADER),
             "action.input" => {
                 let SecretOrText::Secret(secret) = map.next_value()? else {
-                    return Err(de::Error::custom(
-                        "found a text, expected a secret, for example {secret: api}",
-                    ));
+                    return Err(de::Error::custom("found a text, expected a secret, for example {secret: api}"));
                 };
                 if self.document.has(name::ACTION_SECRET_INPUT) {
                     return Err(de::Error::custom("`input` is given twice, in two ways"));
@@ -486,11 +467,7 @@ fn is_previous_field_cron(seen: &[String]) -> bool {
 /// Whether a key can be an item of a list in a cron expression: `2`, `4-6`, `TUE`.
 fn is_part_of_cron(key: &str) -> bool {
     const WEEKDAY_AND_MONTH_NAMES: &str = "sun mon tue wed thu fri sat jan feb mar apr may jun jul aug sep oct nov dec";
-    let first = key
-        .split(['-', ' ', '#'])
-        .next()
-        .unwrap_or_default()
-        .to_ascii_lowercase();
+    let first = key.split(['-', ' ', '#']).next().unwrap_or_default().to_ascii_lowercase();
     first.starts_with(|c: char| c.is_ascii_digit() || c == '*')
         || WEEKDAY_AND_MONTH_NAMES.split(' ').any(|name| name == first)
 }
@@ -504,9 +481,7 @@ pub(crate) fn unknown_field_message(prefix: &str, key: &str) -> String {
             known.push(first);
         }
     }
-    let elsewhere = FIELD_NAMES_OF_OTHER_TOOLS
-        .iter()
-        .find(|(theirs, ours)| *theirs == key && known.contains(ours));
+    let elsewhere = FIELD_NAMES_OF_OTHER_TOOLS.iter().find(|(theirs, ours)| *theirs == key && known.contains(ours));
     match elsewhere.map(|(_, ours)| *ours).or_else(|| closest_match(key, &known)) {
         Some(meant) => format!("unknown field `{key}`; did you mean `{meant}`?"),
         None => format!("unknown field `{key}`, expected one of `{}`", known.join("`, `")),

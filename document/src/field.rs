@@ -52,10 +52,7 @@ pub enum ValueKind {
 impl ValueKind {
     /// Whether a field can have several values.
     pub fn is_list(&self) -> bool {
-        matches!(
-            self,
-            ValueKind::Texts | ValueKind::Numbers | ValueKind::Command | ValueKind::Map
-        )
+        matches!(self, ValueKind::Texts | ValueKind::Numbers | ValueKind::Command | ValueKind::Map)
     }
 
     /// Refuses a word that the form does not allow.
@@ -63,11 +60,7 @@ impl ValueKind {
         match self {
             ValueKind::Word(words) if !words.iter().any(|(word, _)| *word == text) => {
                 let words: Vec<&str> = words.iter().map(|(word, _)| *word).collect();
-                Err(format!(
-                    "{:?} is not one of {}",
-                    truncate_for_message(text),
-                    words.join(", ")
-                ))
+                Err(format!("{:?} is not one of {}", truncate_for_message(text), words.join(", ")))
             }
             _ => Ok(()),
         }
@@ -173,21 +166,15 @@ fn dst_policy_help(dst: DstPolicy) -> &'static str {
     }
 }
 
-const PARENT_OUTCOME_CHOICES: [(&str, &str); 3] = [
-    ("success", "They finished (default)"),
-    ("failure", "They failed, were missed or cancelled"),
-    ("any", "Either"),
-];
+const PARENT_OUTCOME_CHOICES: [(&str, &str); 3] =
+    [("success", "They finished (default)"), ("failure", "They failed, were missed or cancelled"), ("any", "Either")];
 const CLOSED_DAY_POLICY_CHOICES: [(&str, &str); 3] = [
     ("skip", "It is skipped (default)"),
     ("before", "It moves to the same time of the last open day before"),
     ("after", "It moves to the same time of the next open day"),
 ];
-const IMAGE_PULL_POLICY_CHOICES: [(&str, &str); 3] = [
-    ("missing", "When the machine does not have it (default)"),
-    ("always", "Before each run"),
-    ("never", "Never"),
-];
+const IMAGE_PULL_POLICY_CHOICES: [(&str, &str); 3] =
+    [("missing", "When the machine does not have it (default)"), ("always", "Before each run"), ("never", "Never")];
 
 rows! {
     NAME "name" "N" Text, "A name, unique in its namespace";

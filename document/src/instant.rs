@@ -18,19 +18,12 @@ pub fn parse_instant(text: &str, zone: Option<&TimeZone>) -> Result<Timestamp, S
         Err(_) => {
             let local: DateTime = trimmed.parse().map_err(|_| invalid_instant_message(text))?;
             let zone = zone.ok_or_else(|| missing_zone_message(trimmed))?;
-            let zoned = zone
-                .to_ambiguous_zoned(local)
-                .compatible()
-                .map_err(|_| invalid_instant_message(text))?;
+            let zoned = zone.to_ambiguous_zoned(local).compatible().map_err(|_| invalid_instant_message(text))?;
             zoned.timestamp().as_millisecond()
         }
     };
     let instant = Timestamp::from_millis(at);
-    if instant.as_millis() == at {
-        Ok(instant)
-    } else {
-        Err(format!("{text:?} is outside the years 1 to 9999"))
-    }
+    if instant.as_millis() == at { Ok(instant) } else { Err(format!("{text:?} is outside the years 1 to 9999")) }
 }
 
 fn invalid_instant_message(text: &str) -> String {
@@ -43,10 +36,7 @@ fn invalid_instant_message(text: &str) -> String {
 /// A wrong guess would start the task hours off, without a message.
 fn missing_zone_message(text: &str) -> String {
     let own = TimeZone::system();
-    let example = own
-        .iana_name()
-        .filter(|name| *name != "UTC" && *name != "Etc/UTC")
-        .unwrap_or("Europe/Zurich");
+    let example = own.iana_name().filter(|name| *name != "UTC" && *name != "Etc/UTC").unwrap_or("Europe/Zurich");
     let time = if text.contains(':') { "" } else { "T00:00" };
     format!("{text} has no time zone; add `schedule.tz` {example}, or write {text}{time}Z for UTC")
 }
@@ -68,31 +58,17 @@ mod tests {
             ("2027-03-28T02:30", "2027-03-28T01:30:00.000Z"),
             ("2027-10-31T02:30", "2027-10-31T00:30:00.000Z"),
         ] {
-            assert_eq!(
-                parse_instant(text, Some(&zurich)).expect(text).to_string(),
-                expected,
-                "{text}"
-            );
+            assert_eq!(parse_instant(text, Some(&zurich)).expect(text).to_string(), expected, "{text}");
         }
     }
 
     #[test]
     fn invalid_instant_is_refused_with_an_example() {
-        for text in [
-            "",
-            "tomorrow",
-            "2027-02-30T00:00",
-            "2027-03-01T25:00:00Z",
-            "12:00",
-            "1700000000",
-        ] {
+        for text in ["", "tomorrow", "2027-02-30T00:00", "2027-03-01T25:00:00Z", "12:00", "1700000000"] {
             let problem = parse_instant(text, None).expect_err(text);
             assert!(problem.contains("2027-03-01T09:00:00Z"), "{problem}");
         }
         let problem = parse_instant("2027-03-01T09:00", None).expect_err("no zone");
-        assert!(
-            problem.starts_with("2027-03-01T09:00 has no time zone; add `schedule.tz` "),
-            "{problem}"
-        );
+        assert!(problem.starts_with("2027-03-01T09:00 has no time zone; add `schedule.tz` "), "{problem}");
     }
 }

@@ -7,11 +7,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
-#[serde(
-    default,
-    deny_unknown_fields,
-    expecting = "a mapping with help, default, and choices or pattern"
-)]
+#[serde(default, deny_unknown_fields, expecting = "a mapping with help, default, and choices or pattern")]
 pub(crate) struct Declaration {
     /// Explanation for the person who chooses the value
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -39,10 +35,7 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
     let json: serde_json::Value = serde_json::from_slice(json).map_err(|error| {
         Rejection::invalid(
             "params",
-            format!(
-                "{:.80} is not JSON ({error}); expected {example}",
-                String::from_utf8_lossy(json)
-            ),
+            format!("{:.80} is not JSON ({error}); expected {example}", String::from_utf8_lossy(json)),
         )
     })?;
     let declared: Declarations = serde_path_to_error::deserialize(json).map_err(|error| {
@@ -50,21 +43,8 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
         Rejection::invalid(field.trim_end_matches('.'), format!("{}; {example}", error.inner()))
     })?;
     let specs = declared.into_iter().flatten().map(|(name, declared)| {
-        let Declaration {
-            help,
-            default,
-            choices,
-            pattern,
-        } = declared.unwrap_or_default();
-        (
-            name,
-            ParamSpec {
-                help,
-                default,
-                choices,
-                pattern,
-            },
-        )
+        let Declaration { help, default, choices, pattern } = declared.unwrap_or_default();
+        (name, ParamSpec { help, default, choices, pattern })
     });
     Ok(specs.collect())
 }
@@ -72,21 +52,8 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
 /// Writes the field as JSON, unless there are no parameters.
 pub(crate) fn write(specs: &ParamSpecs) -> Option<serde_json::Value> {
     let declared = specs.iter().map(|(name, spec)| {
-        let ParamSpec {
-            help,
-            default,
-            choices,
-            pattern,
-        } = spec.clone();
-        (
-            name,
-            Declaration {
-                help,
-                default,
-                choices,
-                pattern,
-            },
-        )
+        let ParamSpec { help, default, choices, pattern } = spec.clone();
+        (name, Declaration { help, default, choices, pattern })
     });
     (!specs.is_empty()).then(|| serde_json::json!(declared.collect::<BTreeMap<_, _>>()))
 }

@@ -65,11 +65,7 @@ fn read_with_alias_policy(name: &str, text: &str, aliases: AliasPolicy) -> Resul
 fn read_json(name: &str, text: &str) -> Result<Vec<Document>, String> {
     let mut tasks = Vec::new();
     for document in serde_json::Deserializer::from_str(text).into_iter::<Tasks>() {
-        tasks.extend(
-            document
-                .map_err(|error| format_error_with_location(name, tasks.len(), &error))?
-                .0,
-        );
+        tasks.extend(document.map_err(|error| format_error_with_location(name, tasks.len(), &error))?.0);
     }
     require_tasks(name, tasks)
 }
@@ -89,11 +85,7 @@ impl ParseError {
     fn new(field: String, error: &serde_json::Error) -> Self {
         Self {
             // The library's words for the whole text, and for a place that it does not know.
-            field: if [".", "?"].contains(&field.as_str()) {
-                String::new()
-            } else {
-                field
-            },
+            field: if [".", "?"].contains(&field.as_str()) { String::new() } else { field },
             problem: reword_parser_error(error),
             is_malformed: !error.is_data(),
         }
@@ -125,10 +117,7 @@ const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
 /// Names the invalid part, or `field` for the whole text.
 pub fn parse_field<T: DeserializeOwned>(field: &str, json: &str) -> Result<T, Rejection> {
     if json.len() > MESSAGE_JSON_BYTES_MAX {
-        return Err(Rejection::invalid(
-            field,
-            format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes"),
-        ));
+        return Err(Rejection::invalid(field, format!("is larger than {MESSAGE_JSON_BYTES_MAX} bytes")));
     }
     from_json(json.as_bytes()).map_err(|error| {
         let field = if error.field.is_empty() { field } else { &error.field };
@@ -156,10 +145,7 @@ impl Document {
     pub fn from_message(message: &v1::TaskDocument) -> Result<Self, Rejection> {
         let mut document: Self = parse_field("document", &message.json)?;
         if document.has("request_id") {
-            return Err(Rejection::invalid(
-                "request_id",
-                "belongs into the request key of the call",
-            ));
+            return Err(Rejection::invalid("request_id", "belongs into the request key of the call"));
         }
         for (name, bytes) in &message.contents {
             let field = field(name).filter(|field| matches!(field.form, ValueKind::Content | ValueKind::Json));
@@ -180,9 +166,7 @@ fn reword_parser_error(error: &dyn fmt::Display) -> String {
 
 fn require_tasks(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, String> {
     if tasks.is_empty() {
-        return Err(format!(
-            "{name}: holds no task; expected a mapping with schedule and action, or a list of them"
-        ));
+        return Err(format!("{name}: holds no task; expected a mapping with schedule and action, or a list of them"));
     }
     Ok(tasks)
 }
@@ -190,22 +174,14 @@ fn require_tasks(name: &str, tasks: Vec<Document>) -> Result<Vec<Document>, Stri
 /// Adds the location to an error: the parsers add the line and, for YAML, the field.
 fn format_error_with_location(name: &str, read: usize, error: &dyn fmt::Display) -> String {
     let error = reword_parser_error(error);
-    if read == 0 {
-        format!("{name}: {error}")
-    } else {
-        format!("{name}, after task {read}: {error}")
-    }
+    if read == 0 { format!("{name}: {error}") } else { format!("{name}, after task {read}: {error}") }
 }
 
 /// A star or an at sign that begins a value stands for something else in YAML.
 fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
-    let is_bare = |line: &str| {
-        line.split_once("cron:")
-            .is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']))
-    };
-    if (["alias", "anchor", "unknown value", "unexpected character"]
-        .iter()
-        .any(|word| problem.contains(word)))
+    let is_bare =
+        |line: &str| line.split_once("cron:").is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']));
+    if (["alias", "anchor", "unknown value", "unexpected character"].iter().any(|word| problem.contains(word)))
         && text.lines().any(is_bare)
     {
         "; quote the expression: cron: \"*/5 * * * *\""
@@ -234,18 +210,14 @@ impl<'de> Visitor<'de> for OneOrMany {
 
     fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Tasks, A::Error> {
         let (mut task, mut tasks) = (Document::default(), None);
-        let reading = SectionVisitor {
-            document: &mut task,
-            prefix: "",
-            tasks: Some(&mut tasks),
-        };
+        let reading = SectionVisitor { document: &mut task, prefix: "", tasks: Some(&mut tasks) };
         reading.deserialize(MapAccessDeserializer::new(map))?;
         match tasks {
             None => Ok(Tasks(vec![task])),
             Some(tasks) if task.is_empty() => Ok(Tasks(tasks)),
-            Some(_) => Err(de::Error::custom(format!(
-                "`{TASKS_KEY}` stands alone; put the other fields into the tasks"
-            ))),
+            Some(_) => {
+                Err(de::Error::custom(format!("`{TASKS_KEY}` stands alone; put the other fields into the tasks")))
+            }
         }
     }
 

@@ -29,10 +29,7 @@ pub struct RequestScope<'a> {
 impl RequestScope<'_> {
     /// Reads a task: digits are an id, everything else is a name.
     pub fn parse_task_ref(&self, word: &str) -> Option<v1::TaskRef> {
-        Some(to_wire::task_ref(&TaskRef::parse(
-            word,
-            self.namespace.unwrap_or("default"),
-        )))
+        Some(to_wire::task_ref(&TaskRef::parse(word, self.namespace.unwrap_or("default"))))
     }
 
     /// Returns the namespace that limits a list. With a task there is none: the namespace then belongs to the task's name.

@@ -51,11 +51,7 @@ fn section_schema(prefix: &str) -> Map<String, Value> {
         };
         match rest.split_once('.') {
             None => {
-                let mut schema = if field.name == name::PARAMS {
-                    params_schema()
-                } else {
-                    value_schema(&field.form)
-                };
+                let mut schema = if field.name == name::PARAMS { params_schema() } else { value_schema(&field.form) };
                 schema["description"] = description(field).into();
                 properties.insert(rest.to_owned(), schema);
             }
@@ -118,10 +114,7 @@ fn add_secret_properties(properties: &mut Map<String, Value>) {
         "additionalProperties": false,
     });
     let values = json!({ "anyOf": [{ "type": "string" }, secret] });
-    for (name, text) in [
-        ("env", "Environment variables of the command"),
-        ("headers", "Headers of the request"),
-    ] {
+    for (name, text) in [("env", "Environment variables of the command"), ("headers", "Headers of the request")] {
         let schema = json!({ "type": "object", "additionalProperties": values, "description": text });
         properties.insert(name.to_owned(), schema);
     }
@@ -134,11 +127,8 @@ fn add_secret_properties(properties: &mut Map<String, Value>) {
 /// Returns the help text of a field without the parts that concern only a command line.
 fn description(field: &Field) -> String {
     let help = field.help.split(", or @FILE").next().unwrap_or_default();
-    let is_general = |part: &&str| {
-        !["@FILE", "repeat the flag", "may be repeated"]
-            .iter()
-            .any(|flag| part.contains(flag))
-    };
+    let is_general =
+        |part: &&str| !["@FILE", "repeat the flag", "may be repeated"].iter().any(|flag| part.contains(flag));
     help.split("; ").filter(is_general).collect::<Vec<_>>().join("; ")
 }
 
@@ -150,11 +140,7 @@ mod tests {
     fn each_field_has_a_place_in_the_schema() {
         let schema = Value::from(section_schema(""));
         for field in fields() {
-            let pointer: String = field
-                .name
-                .split('.')
-                .map(|part| format!("/properties/{part}"))
-                .collect();
+            let pointer: String = field.name.split('.').map(|part| format!("/properties/{part}")).collect();
             let found = schema.pointer(&pointer).unwrap_or_else(|| panic!("{pointer}"));
             let text = found["description"].as_str().unwrap_or_default();
             assert!(!text.is_empty() && !text.contains("@FILE"), "{}: {text:?}", field.name);

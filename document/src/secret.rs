@@ -17,10 +17,7 @@ pub(crate) fn read(field: &str, text: &str) -> Result<SecretRef, Rejection> {
         let problem = format!("{text:?} names no secret; expected for example db-password, or Bearer {{api}}");
         return Err(Rejection::invalid(field, problem));
     }
-    Ok(SecretRef {
-        name: name.to_owned(),
-        prefix: prefix.to_owned(),
-    })
+    Ok(SecretRef { name: name.to_owned(), prefix: prefix.to_owned() })
 }
 
 /// Writes a reference.

@@ -98,9 +98,7 @@ impl ActionFieldRef<'_> {
             ActionFieldRef::Cpus(value) => document.write_field(name, value.map(format_millicpus)),
             ActionFieldRef::Secret(value) => document.write_field(name, value.as_ref().map(secret::write)),
             ActionFieldRef::Secrets(value) => {
-                let pairs = value
-                    .iter()
-                    .map(|(key, secret)| format!("{key}={}", secret::write(secret)));
+                let pairs = value.iter().map(|(key, secret)| format!("{key}={}", secret::write(secret)));
                 document.write_field(name, pairs);
             }
             ActionFieldRef::Headers(value) => {
@@ -125,13 +123,12 @@ const PULL_POLICIES: [(&str, PullPolicy); 2] = [("always", PullPolicy::Always), 
 
 fn parse_header(field: &str, text: &str) -> Result<Header, String> {
     match text.split_once(':') {
-        Some((name, value)) if !name.trim().is_empty() => Ok(Header {
-            name: name.trim().to_owned(),
-            value: value.trim().to_owned(),
-        }),
-        _ if field == name::ACTION_EXPECT_HEADER => Err(format!(
-            "{text:?} is not \"Name: regular expression\", such as Content-Type: json"
-        )),
+        Some((name, value)) if !name.trim().is_empty() => {
+            Ok(Header { name: name.trim().to_owned(), value: value.trim().to_owned() })
+        }
+        _ if field == name::ACTION_EXPECT_HEADER => {
+            Err(format!("{text:?} is not \"Name: regular expression\", such as Content-Type: json"))
+        }
         _ => Err(format!("{text:?} is not \"Name: value\"")),
     }
 }
@@ -140,9 +137,7 @@ fn parse_header(field: &str, text: &str) -> Result<Header, String> {
 fn parse_whole_seconds(text: &str) -> Result<u64, String> {
     match parse_duration(text).map_err(|error| error.to_string())? {
         ms if ms > 0 && ms % 1000 == 0 => Ok(ms / 1000),
-        _ => Err(format!(
-            "{text:?} is not a number of whole seconds; expected for example 90s"
-        )),
+        _ => Err(format!("{text:?} is not a number of whole seconds; expected for example 90s")),
     }
 }
 
@@ -188,11 +183,7 @@ fn parse_volume(text: &str) -> Result<Volume, String> {
             ));
         }
     };
-    Ok(Volume {
-        source: source.to_owned(),
-        target: target.to_owned(),
-        read_only,
-    })
+    Ok(Volume { source: source.to_owned(), target: target.to_owned(), read_only })
 }
 
 /// Writes a number of processors: 500 thousandths are 0.5.

@@ -38,12 +38,7 @@ impl<'a> Context<'a> {
     /// Returns the context of a document from the network, which has no folder of its own.
     pub fn for_network_document(zones: &'a dyn Zones, now: Timestamp, namespace: &'a str) -> Self {
         let folder = Path::new("");
-        Self {
-            zones,
-            now,
-            namespace,
-            folder,
-        }
+        Self { zones, now, namespace, folder }
     }
 }
 
@@ -118,20 +113,13 @@ impl Document {
 
     /// Whether it is a small job of a queue, for which [`to_task`](Self::to_task) takes less time than to wake another thread.
     pub fn is_quick_to_read(&self) -> bool {
-        let slow = [
-            name::SCHEDULE_CRON,
-            name::SCHEDULE_RRULE,
-            name::SCHEDULE_TZ,
-            name::PARAMS,
-        ];
+        let slow = [name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_TZ, name::PARAMS];
         self.has(name::ACTION_QUEUE) && !slow.iter().any(|name| self.has(name)) && self.text_bytes() <= QUICK_BYTES_MAX
     }
 
     /// Returns the policies that it asks for.
     pub(crate) fn policy(&self) -> Result<PolicySpec, Rejection> {
-        let policies = fields()
-            .iter()
-            .filter_map(|field| Some((field, field.name.strip_prefix("policy.")?)));
+        let policies = fields().iter().filter_map(|field| Some((field, field.name.strip_prefix("policy.")?)));
         PolicySpec::parse(
             policies.flat_map(|(field, name)| self.list(&field.name).iter().map(move |text| (name, text))),
         )
@@ -237,9 +225,7 @@ impl Document {
         let form = SCHEDULE_FIELDS.into_iter().find(|form| self.has(form));
         let text = |name: &str| self.text(name).unwrap_or_default().to_owned();
         let zone = || self.text(name::SCHEDULE_TZ).unwrap_or("UTC").to_owned();
-        let dst = self
-            .read(name::SCHEDULE_DST, str::parse::<DstPolicy>)?
-            .unwrap_or_default();
+        let dst = self.read(name::SCHEDULE_DST, str::parse::<DstPolicy>)?.unwrap_or_default();
         // Fields that are not there are read as their defaults.
         let at = self.instant(name::SCHEDULE_AT, context)?.unwrap_or(Timestamp::EPOCH);
         let schedule = match form {
@@ -247,25 +233,15 @@ impl Document {
                 Some(before_ms) => Schedule::Before { event: at, before_ms },
                 None => Schedule::At(at),
             },
-            Some(name::SCHEDULE_IN) => Schedule::In {
-                delay_ms: self.duration(name::SCHEDULE_IN)?.unwrap_or(0),
-            },
+            Some(name::SCHEDULE_IN) => Schedule::In { delay_ms: self.duration(name::SCHEDULE_IN)?.unwrap_or(0) },
             Some(name::SCHEDULE_EVERY) => Schedule::Every {
                 every_ms: self.duration(name::SCHEDULE_EVERY)?.unwrap_or(0),
-                anchor: self
-                    .instant(name::SCHEDULE_ANCHOR, context)?
-                    .unwrap_or(Timestamp::EPOCH),
+                anchor: self.instant(name::SCHEDULE_ANCHOR, context)?.unwrap_or(Timestamp::EPOCH),
             },
-            Some(name::SCHEDULE_CRON) => Schedule::Cron {
-                expr: text(name::SCHEDULE_CRON),
-                zone: zone(),
-                dst,
-            },
+            Some(name::SCHEDULE_CRON) => Schedule::Cron { expr: text(name::SCHEDULE_CRON), zone: zone(), dst },
             Some(name::SCHEDULE_RRULE) => Schedule::Rrule {
                 rules: self.list(name::SCHEDULE_RRULE).to_vec(),
-                dtstart: self
-                    .instant(name::SCHEDULE_DTSTART, context)?
-                    .unwrap_or_else(|| ceil_to_second(context.now)),
+                dtstart: self.instant(name::SCHEDULE_DTSTART, context)?.unwrap_or_else(|| ceil_to_second(context.now)),
                 rdates: self.instants(name::SCHEDULE_RDATE, context)?,
                 exdates: self.instants(name::SCHEDULE_EXDATE, context)?,
                 zone: zone(),
@@ -301,16 +277,9 @@ impl Document {
                 let problem = "names no task; expected ids or names separated by commas, for example 42,nightly";
                 Err(Rejection::invalid(field, problem))
             }
-            text => Ok(TaskRef::parse(
-                text,
-                self.text(name::NAMESPACE).unwrap_or(context.namespace),
-            )),
+            text => Ok(TaskRef::parse(text, self.text(name::NAMESPACE).unwrap_or(context.namespace))),
         };
-        self.list(field)
-            .iter()
-            .flat_map(|texts| texts.split(','))
-            .map(parent)
-            .collect()
+        self.list(field).iter().flat_map(|texts| texts.split(',')).map(parent).collect()
     }
 
     /// Reads the bounds of the schedule.
@@ -336,9 +305,7 @@ impl Document {
     pub(crate) fn action(&self, context: &Context<'_>) -> Result<Action, Rejection> {
         let mut action = match ACTION_FIELDS.into_iter().find(|kind| self.has(kind)) {
             Some(name::ACTION_IMAGE) => Action::Container(Default::default()),
-            Some(name::ACTION_KUBERNETES) => Action::Kubernetes(KubernetesAction {
-                job: self.job_template()?.into(),
-            }),
+            Some(name::ACTION_KUBERNETES) => Action::Kubernetes(KubernetesAction { job: self.job_template()?.into() }),
             Some(name::ACTION_COMMAND) => Action::Command(Default::default()),
             Some(name::ACTION_HTTP) => {
                 let request = self.text(name::ACTION_HTTP).unwrap_or_default().trim();
@@ -349,10 +316,9 @@ impl Document {
                     ..Default::default()
                 })
             }
-            Some(name::ACTION_QUEUE) => Action::Worker(WorkerAction {
-                payload: self.payload()?.into(),
-                ..Default::default()
-            }),
+            Some(name::ACTION_QUEUE) => {
+                Action::Worker(WorkerAction { payload: self.payload()?.into(), ..Default::default() })
+            }
             Some(name::ACTION_SAMPLE) => {
                 Action::Sample(self.read(name::ACTION_SAMPLE, parse_sample_action)?.unwrap_or_default())
             }
@@ -433,9 +399,7 @@ fn to_absolute_dir(folder: &Path, dir: &str) -> Result<String, String> {
     // Not resolved further: `..` behind a symbolic link is the worker's to follow.
     let parts = folder.join(dir);
     let path: PathBuf = parts.components().filter(|part| *part != Component::CurDir).collect();
-    path.into_os_string()
-        .into_string()
-        .map_err(|_| "is not UTF-8".to_owned())
+    path.into_os_string().into_string().map_err(|_| "is not UTF-8".to_owned())
 }
 
 fn parse_sample_action(text: &str) -> Result<SampleAction, String> {
@@ -445,13 +409,11 @@ fn parse_sample_action(text: &str) -> Result<SampleAction, String> {
         "fail" => Some(false),
         _ => None,
     };
-    let action = succeed
-        .zip(duration.trim().parse().ok())
-        .map(|(succeed, duration_ms)| SampleAction {
-            succeed,
-            duration_ms,
-            ..SampleAction::default()
-        });
+    let action = succeed.zip(duration.trim().parse().ok()).map(|(succeed, duration_ms)| SampleAction {
+        succeed,
+        duration_ms,
+        ..SampleAction::default()
+    });
     action
         .ok_or_else(|| format!("{text:?} is not ok or fail, with a number of milliseconds if any, for example ok,500"))
 }

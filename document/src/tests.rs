@@ -28,9 +28,7 @@ fn context() -> Context<'static> {
 fn parse_single_task(text: &str) -> Task {
     let documents = read("x.yaml", text).unwrap_or_else(|error| panic!("{error}"));
     assert_eq!(documents.len(), 1);
-    documents[0]
-        .to_task(&context())
-        .unwrap_or_else(|reject| panic!("{text}: {reject}"))
+    documents[0].to_task(&context()).unwrap_or_else(|reject| panic!("{text}: {reject}"))
 }
 
 #[track_caller]
@@ -108,23 +106,9 @@ fn every_field_of_a_document_reaches_the_task() {
     let spec = &task.spec;
     assert!(task.late_ok && !task.starts_when_accepted);
     assert_eq!(task.request_id.as_deref(), Some("r-1"));
-    assert_eq!(
-        (spec.namespace.as_str(), spec.name.as_deref()),
-        ("billing", Some("report"))
-    );
-    assert_eq!(
-        (spec.owner.as_str(), spec.description.as_str(), spec.labels.len()),
-        ("ann", "the daily report", 2)
-    );
-    let Schedule::Rrule {
-        rules,
-        dtstart,
-        rdates,
-        exdates,
-        zone,
-        dst,
-    } = &spec.schedule
-    else {
+    assert_eq!((spec.namespace.as_str(), spec.name.as_deref()), ("billing", Some("report")));
+    assert_eq!((spec.owner.as_str(), spec.description.as_str(), spec.labels.len()), ("ann", "the daily report", 2));
+    let Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } = &spec.schedule else {
         panic!("{:?}", spec.schedule);
     };
     assert_eq!((rules.len(), rdates.len(), exdates.len()), (2, 1, 1));
@@ -138,17 +122,10 @@ fn every_field_of_a_document_reaches_the_task() {
         (command.dir.as_deref(), command.user.as_deref(), &command.stdin[..]),
         (Some("/srv/tasks/out/today"), Some("backup"), &b"hello"[..])
     );
-    let limits = ProcessLimits {
-        cpu_s: Some(90),
-        memory_bytes: Some(64 << 20),
-        files: Some(100),
-    };
+    let limits = ProcessLimits { cpu_s: Some(90), memory_bytes: Some(64 << 20), files: Some(100) };
     assert_eq!(command.limits, Some(limits));
     let settled = spec.resolve_policy(&Policy::default()).expect("valid");
-    assert_eq!(
-        (settled.tries.max, settled.notify.len(), settled.run.priority),
-        (3, 2, -7)
-    );
+    assert_eq!((settled.tries.max, settled.notify.len(), settled.run.priority), (3, 2, -7));
 }
 
 /// A policy needs no test of its own for its way through documents.
@@ -172,9 +149,7 @@ fn each_policy_round_trips_through_a_document() {
         let json = serde_json::to_string(&document).expect("writes");
         let documents = read("x.json", &json).unwrap_or_else(|error| panic!("{error}"));
         assert_eq!(documents, [document], "{json}");
-        let task = documents[0]
-            .to_task(&context())
-            .unwrap_or_else(|reject| panic!("{reject}"));
+        let task = documents[0].to_task(&context()).unwrap_or_else(|reject| panic!("{reject}"));
         let stated: Vec<_> = task.spec.policy.pairs().collect();
         assert_eq!(stated, expected);
         assert_eq!(Document::from_spec(&task.spec), documents[0], "{json}");
@@ -232,14 +207,8 @@ fn document_with_redacted_values_is_refused() {
             "action: {kubernetes: {spec: {template: {spec: {containers: [{name: a, image: alpine}]}}}}}",
             "action.kubernetes",
         ),
-        (
-            "action: {sample: ok}\npolicy: {notify: 'end=https://x/hook'}",
-            "policy.notify",
-        ),
-        (
-            "action: {sample: ok}\npolicy: {heartbeat_url: 'https://x/ping'}",
-            "policy.heartbeat_url",
-        ),
+        ("action: {sample: ok}\npolicy: {notify: 'end=https://x/hook'}", "policy.notify"),
+        ("action: {sample: ok}\npolicy: {heartbeat_url: 'https://x/ping'}", "policy.heartbeat_url"),
     ] {
         let mut shown = to_wire::task_spec(&parse_single_task(text).spec);
         redact(&mut shown);
@@ -263,16 +232,8 @@ fn files_hold_one_task_or_many() {
         ("a.yml", format!("---\n{task}\n---\n{task}\n---\n- {task}"), 3),
         ("a.yaml", format!("---\n---\n{task}\n"), 1),
         ("a.json", r#"{"action":{"sample":"ok"}}"#.to_owned(), 1),
-        (
-            "a.json",
-            r#"[{"action":{"sample":"ok"}},{"action":{"sample":"\ud83d\ude00"}}]"#.to_owned(),
-            2,
-        ),
-        (
-            "standard input",
-            r#"{"action":{"sample":"ok"}} {"action":{"sample":"ok"}}"#.to_owned(),
-            2,
-        ),
+        ("a.json", r#"[{"action":{"sample":"ok"}},{"action":{"sample":"\ud83d\ude00"}}]"#.to_owned(), 2),
+        ("standard input", r#"{"action":{"sample":"ok"}} {"action":{"sample":"ok"}}"#.to_owned(), 2),
         ("standard input", "{action: {sample: ok}}".to_owned(), 1),
         ("standard input", task.to_owned(), 1),
     ] {
@@ -294,29 +255,17 @@ fn file_errors_name_the_location_and_field() {
         ("[]", &["holds no task"]),
         ("just text", &["x.yaml", "a task or a list of tasks"]),
         ("acton: {sample: ok}", &["x.yaml", "unknown field `acton`", "`action`"]),
-        (
-            "action: {sample: ok}\n---\naction: {sampel: ok}",
-            &["after task 1", "action", "unknown field `sampel`"],
-        ),
-        (
-            "- action: {sample: ok}\n- action: {http_status: [x]}",
-            &["[1].action.http_status", "line 2"],
-        ),
+        ("action: {sample: ok}\n---\naction: {sampel: ok}", &["after task 1", "action", "unknown field `sampel`"]),
+        ("- action: {sample: ok}\n- action: {http_status: [x]}", &["[1].action.http_status", "line 2"]),
         ("action: {sample: ok, env: {A: b, A: c}}", &["\"A\" is given twice"]),
         ("action: {sample: ok}\naction: {sample: ok}", &["duplicate"]),
-        (
-            "policy: {overlap: maybe}",
-            &["policy.overlap", "\"maybe\"", "queue-one"],
-        ),
+        ("policy: {overlap: maybe}", &["policy.overlap", "\"maybe\"", "queue-one"]),
         ("action: [", &["x.yaml", "line"]),
     ] {
         assert_unreadable(text, parts);
     }
     let error = read("x.json", r#"[{"action":{"sampel":"ok"}}]"#).expect_err("unknown field");
-    assert!(
-        error.contains("x.json") && error.contains("sampel") && error.contains("line 1"),
-        "{error}"
-    );
+    assert!(error.contains("x.json") && error.contains("sampel") && error.contains("line 1"), "{error}");
 }
 
 #[test]
@@ -329,11 +278,7 @@ fn task_errors_name_the_field() {
             "{text}: {reject}"
         );
     };
-    assert_refused(
-        "name: x",
-        "action",
-        "one of command, http, image, kubernetes, mail, queue, sample",
-    );
+    assert_refused("name: x", "action", "one of command, http, image, kubernetes, mail, queue, sample");
     for (action, field, part) in [
         ("mail: {subject: s}", "mail.to", "ann@example.org"),
         ("mail: {to: ann, subject: s}", "mail.to", "\"ann\""),
@@ -341,31 +286,19 @@ fn task_errors_name_the_field() {
         ("mail: {to: a@x.org, from: me, subject: s}", "mail.from", "\"me\""),
         ("mail: {to: a@x.org}", "mail.subject", "Backup is due"),
         ("mail: {to: a@x.org, subject: ''}", "mail.subject", "one line"),
-        (
-            "sample: ok, mail: {to: a@x.org, subject: s}",
-            "sample",
-            "`action.mail.to` is given too",
-        ),
+        ("sample: ok, mail: {to: a@x.org, subject: s}", "sample", "`action.mail.to` is given too"),
         ("sample: ok, http: x", "sample", "`action.http` is given too"),
         ("sample: ok, dir: x", "dir", "together with `action.command`"),
         ("sample: ok, payload: 1", "payload", "together with `action.queue`"),
         ("queue: '', payload: 1", "queue", "expected 1 to 256"),
         ("queue: q, progress_timeout: 0s", "progress_timeout", "every 30s"),
-        (
-            "sample: ok, progress_timeout: 30s",
-            "progress_timeout",
-            "together with `action.queue`",
-        ),
+        ("sample: ok, progress_timeout: 30s", "progress_timeout", "together with `action.queue`"),
         ("sample: maybe", "sample", "ok,500"),
         ("http: 'GET nowhere'", "http", "http"),
         ("command: [ls], user: 'a b'", "user", "backup"),
         ("image: alpine, http: x", "http", "`action.image` is given too"),
         ("image: alpine, command: [ls], stdin: x", "stdin", "together with"),
-        (
-            "command: [ls], volume: '/a:/b'",
-            "volume",
-            "together with `action.image`",
-        ),
+        ("command: [ls], volume: '/a:/b'", "volume", "together with `action.image`"),
         ("image: alpine, cpus: 0.0001", "cpus", "0.5"),
         ("kubernetes: {kind: CronJob}", "kubernetes", "import kubernetes"),
         ("kubernetes: {spec: {}}", "kubernetes", "no container"),
@@ -420,23 +353,8 @@ fn damaged_files_are_refused_or_read_but_never_panic() {
         state ^= state << 17;
         (state % bound as u64) as usize
     };
-    let pieces = [
-        "{",
-        "}",
-        "[",
-        "]",
-        "- ",
-        ": ",
-        "&a ",
-        "*a",
-        "!x ",
-        "\n---\n",
-        "\"",
-        "9999999999",
-        "\u{202e}",
-        "|\n",
-        ",",
-    ];
+    let pieces =
+        ["{", "}", "[", "]", "- ", ": ", "&a ", "*a", "!x ", "\n---\n", "\"", "9999999999", "\u{202e}", "|\n", ","];
     for _ in 0..3_000 {
         let mut text = FULL_DOCUMENT.to_owned();
         for _ in 0..=below(3) {
@@ -473,10 +391,7 @@ fn yaml_aliases_are_detected() {
     for (text, expected) in [
         ("- &a {action: {sample: ok}}\n- *a", true),
         ("- &a-1 {action: {sample: ok}}\n- [*a-1, *a-1]", true),
-        (
-            "schedule: {cron: \"*/5 * * * *\"}\naction: {command: [sh, -c, \"a && b *.txt 2>&1 | grep *1\"]}",
-            false,
-        ),
+        ("schedule: {cron: \"*/5 * * * *\"}\naction: {command: [sh, -c, \"a && b *.txt 2>&1 | grep *1\"]}", false),
         ("action: {http: \"https://example.org/?a=1&b=2\"}", false),
         ("", false),
     ] {
@@ -533,13 +448,10 @@ fn fuzzed_documents_never_panic() {
         let text = String::from_utf8_lossy(input);
         let outcome = |name: &str| match read(name, &text) {
             Ok(documents) => {
-                let built = documents
-                    .iter()
-                    .take(20)
-                    .map(|document| match document.to_task(&context()) {
-                        Ok(_) => "task".to_owned(),
-                        Err(reject) => reject.to_string(),
-                    });
+                let built = documents.iter().take(20).map(|document| match document.to_task(&context()) {
+                    Ok(_) => "task".to_owned(),
+                    Err(reject) => reject.to_string(),
+                });
                 built.collect::<Vec<_>>().join(", ")
             }
             Err(error) => error,
@@ -574,10 +486,7 @@ fn nested_lists_and_null_items_are_refused() {
     for (text, problem) in [
         ("schedule: {after: [null]}", "nothing, expected a text"),
         ("schedule: {after: [[a]]}", "found a list, expected a text"),
-        (
-            "action: {command: [ls], success_code: [[0]]}",
-            "found a list, expected a number",
-        ),
+        ("action: {command: [ls], success_code: [[0]]}", "found a list, expected a number"),
     ] {
         assert_unreadable(text, &[problem]);
     }
@@ -593,22 +502,15 @@ fn secret_references_can_replace_plain_values() {
     assert_eq!(nested, flat);
     let command = decode_command(&nested);
     assert_eq!(command.secret_env["PGPASSWORD"].name, "db");
-    assert_eq!(
-        command.secret_input.as_ref().map(|secret| secret.name.as_str()),
-        Some("sql")
-    );
+    assert_eq!(command.secret_input.as_ref().map(|secret| secret.name.as_str()), Some("sql"));
     assert!(!command.env.contains_key("PGPASSWORD"));
 
     // An update replaces the text by the secret, and back.
     let json = serde_json::to_value(Document::from_spec(&nested)).expect("writes");
-    assert_eq!(
-        json["action"]["env"],
-        serde_json::json!({"PGPASSWORD": {"secret": "db"}, "PGUSER": "ann"})
-    );
-    for (name, item, expected) in [
-        ("action.secret_env", "PGUSER=user", (0, 2)),
-        ("action.env", "PGPASSWORD=plain", (2, 0)),
-    ] {
+    assert_eq!(json["action"]["env"], serde_json::json!({"PGPASSWORD": {"secret": "db"}, "PGUSER": "ann"}));
+    for (name, item, expected) in
+        [("action.secret_env", "PGUSER=user", (0, 2)), ("action.env", "PGPASSWORD=plain", (2, 0))]
+    {
         let given = document_with(name, &[item]);
         let task = apply_changes(&nested, &given, &[], &context()).expect("a task");
         let command = decode_command(&task.spec);
@@ -645,15 +547,9 @@ fn kubernetes_job_manifest_is_accepted_as_a_template() {
 fn invalid_secret_references_get_specific_errors() {
     for (text, part) in [
         ("action: {command: [ls], env: {A: 1.10}}", "in quotes"),
-        (
-            "action: {command: [ls], env: {A: {secrets: x}}}",
-            "one of secret, prefix",
-        ),
+        ("action: {command: [ls], env: {A: {secrets: x}}}", "one of secret, prefix"),
         ("action: {command: [ls], input: x}", "{secret: api}"),
-        (
-            "action: {command: [ls], input: {secret: x}, secret_input: x}",
-            "given twice",
-        ),
+        ("action: {command: [ls], input: {secret: x}, secret_input: x}", "given twice"),
     ] {
         assert_unreadable(text, &[part]);
     }
@@ -675,42 +571,20 @@ fn network_documents_must_be_json_and_errors_name_the_field() {
         ("7", "", "a task or a list of tasks", false),
         ("[]", "", "holds no task", false),
         (r#"{"acton":{}}"#, "", "did you mean `action`?", false),
-        (
-            r#"[{"action":{"sampel":"ok"}}]"#,
-            "[0].action",
-            "did you mean `sample`?",
-            false,
-        ),
+        (r#"[{"action":{"sampel":"ok"}}]"#, "[0].action", "did you mean `sample`?", false),
         (r#"{"policy":{"tries":"3"}}"#, "policy.tries", "a number", false),
-        (
-            r#"{"policy":{"overlap":"maybe"}}"#,
-            "policy.overlap",
-            "queue-one",
-            false,
-        ),
-        (
-            r#"{"action":{"command":"ls"}}"#,
-            "action.command",
-            "a list of words",
-            false,
-        ),
+        (r#"{"policy":{"overlap":"maybe"}}"#, "policy.overlap", "queue-one", false),
+        (r#"{"action":{"command":"ls"}}"#, "action.command", "a list of words", false),
     ] {
         let error = parse(json.as_bytes()).expect_err(json);
-        assert_eq!(
-            (error.field.as_str(), error.is_malformed),
-            (field, is_malformed),
-            "{json}: {error:?}"
-        );
+        assert_eq!((error.field.as_str(), error.is_malformed), (field, is_malformed), "{json}: {error:?}");
         assert!(error.problem.contains(part), "{json}: {error:?}");
     }
 }
 
 #[test]
 fn without_base_folder_relative_dir_is_refused_and_no_file_is_read() {
-    let context = Context {
-        folder: Path::new(""),
-        ..context()
-    };
+    let context = Context { folder: Path::new(""), ..context() };
     let task = |json: &str| parse(json.as_bytes()).expect(json)[0].to_task(&context);
     let reject = task(r#"{"action":{"command":["ls"],"dir":"reports"}}"#).expect_err("a relative folder");
     assert!(reject.to_string().starts_with("action.dir: "), "{reject}");
@@ -729,23 +603,11 @@ policy: {tries: 3, time_limit: 1m}
 ";
     for (patch, expected) in [
         ("{}", stored.to_owned()),
-        (
-            r#"{"labels":{"team":null,"new":"y"}}"#,
-            stored.replace("{team: ops, tier: gold}", "{tier: gold, new: y}"),
-        ),
+        (r#"{"labels":{"team":null,"new":"y"}}"#, stored.replace("{team: ops, tier: gold}", "{tier: gold, new: y}")),
         (r#"{"labels":null}"#, stored.replace("{team: ops, tier: gold}", "{}")),
-        (
-            r#"{"policy":null}"#,
-            stored.replace("policy: {tries: 3, time_limit: 1m}\n", ""),
-        ),
-        (
-            r#"{"policy":{"tries":5,"time_limit":null}}"#,
-            stored.replace("{tries: 3, time_limit: 1m}", "{tries: 5}"),
-        ),
-        (
-            r#"{"schedule":{"cron":"@daily"}}"#,
-            stored.replace("every: 5m", "cron: '@daily'"),
-        ),
+        (r#"{"policy":null}"#, stored.replace("policy: {tries: 3, time_limit: 1m}\n", "")),
+        (r#"{"policy":{"tries":5,"time_limit":null}}"#, stored.replace("{tries: 3, time_limit: 1m}", "{tries: 5}")),
+        (r#"{"schedule":{"cron":"@daily"}}"#, stored.replace("every: 5m", "cron: '@daily'")),
         (
             r#"{"action":{"payload":{"size":{"w":null,"h":3}}}}"#,
             stored.replace("{size: {w: 1, h: 2}, tag: x}", "{size: {h: 3}, tag: x}"),
@@ -769,10 +631,7 @@ policy: {tries: 3, time_limit: 1m}
     ] {
         let json: serde_json::Value = serde_json::from_str(patch).expect("JSON");
         let reject = apply_merge_patch(&parse_single_task(stored).spec, &json, &context()).expect_err(patch);
-        assert!(
-            matches!(&reject, Rejection::Invalid { field: named, .. } if named == field),
-            "{patch}: {reject}"
-        );
+        assert!(matches!(&reject, Rejection::Invalid { field: named, .. } if named == field), "{patch}: {reject}");
     }
 }
 

@@ -1,8 +1,5 @@
 //! Answers of a cluster, in the form that programs read: JSON and YAML have the same keys, and these are part of the interface.
-#![allow(
-    missing_docs,
-    reason = "fields are keys of the output; those that need it have a comment"
-)]
+#![allow(missing_docs, reason = "fields are keys of the output; those that need it have a comment")]
 
 mod access;
 mod action;

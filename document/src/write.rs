@@ -19,10 +19,7 @@ impl Document {
         document.write_field(name::NAME, &task.name);
         document.write_map(name::LABELS, &task.labels);
         document.write_field(name::OWNER, Some(&task.owner).filter(|owner| !owner.is_empty()));
-        document.write_field(
-            name::DESCRIPTION,
-            Some(&task.description).filter(|text| !text.is_empty()),
-        );
+        document.write_field(name::DESCRIPTION, Some(&task.description).filter(|text| !text.is_empty()));
         document.write_field(name::PARAMS, crate::params::write(&task.params));
         // Cron and rules always have a zone. Other schedules have one only if it was stated.
         let zone = task.time_zone().filter(|zone| *zone != "UTC" || task.zone.is_some());
@@ -82,23 +79,13 @@ impl Document {
             Schedule::In { delay_ms } => self.write_duration(name::SCHEDULE_IN, Some(*delay_ms)),
             Schedule::Every { every_ms, anchor } => {
                 self.write_duration(name::SCHEDULE_EVERY, Some(*every_ms));
-                self.write_field(
-                    name::SCHEDULE_ANCHOR,
-                    Some(anchor).filter(|anchor| **anchor != Timestamp::EPOCH),
-                );
+                self.write_field(name::SCHEDULE_ANCHOR, Some(anchor).filter(|anchor| **anchor != Timestamp::EPOCH));
             }
             Schedule::Cron { expr, zone: _, dst } => {
                 write_dst(*dst);
                 self.write_field(name::SCHEDULE_CRON, [expr]);
             }
-            Schedule::Rrule {
-                rules,
-                dtstart,
-                rdates,
-                exdates,
-                zone: _,
-                dst,
-            } => {
+            Schedule::Rrule { rules, dtstart, rdates, exdates, zone: _, dst } => {
                 write_dst(*dst);
                 self.write_field(name::SCHEDULE_RRULE, rules);
                 self.write_field(name::SCHEDULE_DTSTART, [dtstart]);
@@ -111,16 +98,9 @@ impl Document {
                     TaskRef::Id(id) => id.to_string(),
                     TaskRef::Name { name, .. } => name.clone(),
                 };
-                let form = if *each {
-                    name::SCHEDULE_AFTER_EACH
-                } else {
-                    name::SCHEDULE_AFTER
-                };
+                let form = if *each { name::SCHEDULE_AFTER_EACH } else { name::SCHEDULE_AFTER };
                 self.write_field(form, parents.iter().map(name));
-                self.write_field(
-                    name::SCHEDULE_ON,
-                    Some(on.as_str()).filter(|_| *on != RequiredOutcome::Success),
-                );
+                self.write_field(name::SCHEDULE_ON, Some(on.as_str()).filter(|_| *on != RequiredOutcome::Success));
             }
             Schedule::Before { event, before_ms } => {
                 self.write_field(name::SCHEDULE_AT, [event]);

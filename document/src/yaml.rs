@@ -41,25 +41,17 @@ pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPol
     }
     let mut bytes = text.as_bytes();
     let documents = serde_saphyr::read_with_options(&mut bytes, options);
-    documents
-        .map(|document| document.map(|ValueWithFieldPath(value)| value).map_err(describe_error))
-        .collect()
+    documents.map(|document| document.map(|ValueWithFieldPath(value)| value).map_err(describe_error)).collect()
 }
 
 fn describe_error(error: Error) -> String {
     let path = FAILED_PATH.take();
     let problem = match error {
-        Error::Budget {
-            breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. },
-            ..
-        } => {
+        Error::Budget { breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. }, .. } => {
             return "repeats parts of itself with &NAME and *NAME; write them out".to_owned();
         }
         // The parser does not ask the reader what it expects. YAML takes a text with a colon and a space for a mapping.
-        Error::Unexpected {
-            expected: "string scalar",
-            location,
-        } => format!(
+        Error::Unexpected { expected: "string scalar", location } => format!(
             "found a list or a mapping at line {}, expected a text; quote one that has a colon, for example \"Name: value\"",
             location.line()
         ),
@@ -81,12 +73,10 @@ struct ValueWithFieldPath<T>(T);
 
 impl<'de, T: Deserialize<'de>> Deserialize<'de> for ValueWithFieldPath<T> {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        serde_path_to_error::deserialize(deserializer)
-            .map(Self)
-            .map_err(|error| {
-                FAILED_PATH.set(error.path().to_string());
-                error.into_inner()
-            })
+        serde_path_to_error::deserialize(deserializer).map(Self).map_err(|error| {
+            FAILED_PATH.set(error.path().to_string());
+            error.into_inner()
+        })
     }
 }
 

@@ -39,13 +39,8 @@ pub fn corpus(target: &str) -> PathBuf {
 /// # Panics
 /// An input made the target panic or took too long. The message says where the input is saved.
 pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8]) -> String) {
-    let seed = std::env::var("SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-        .unwrap_or_else(seed_from_clock);
-    let seconds: Option<u64> = std::env::var("FUZZ_SECONDS")
-        .ok()
-        .and_then(|seconds| seconds.parse().ok());
+    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or_else(seed_from_clock);
+    let seconds: Option<u64> = std::env::var("FUZZ_SECONDS").ok().and_then(|seconds| seconds.parse().ok());
     let mut inputs = load_corpus(name);
     let kept = inputs.len();
     assert!(kept > 0, "no corpus in {}", corpus(name).display());
@@ -58,9 +53,7 @@ pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8])
     let started = Instant::now();
     let mut random = Random(seed);
     let mut generated = 0;
-    while seconds.map_or(generated < INPUT_COUNT_DEFAULT, |seconds| {
-        started.elapsed().as_secs() < seconds
-    }) {
+    while seconds.map_or(generated < INPUT_COUNT_DEFAULT, |seconds| started.elapsed().as_secs() < seconds) {
         let input = mutate(&mut random, &inputs, words, BYTES_MAX);
         let outcome = normalize_outcome(&run_input(name, &input, &watchdog, &target), &input);
         if inputs.len() < KEPT_INPUTS_MAX && outcomes.insert(outcome) {
@@ -71,10 +64,7 @@ pub fn run(name: &str, seeds: &[Vec<u8>], words: &[&str], target: impl Fn(&[u8])
     if std::env::var_os("FUZZ_SHOW").is_some() {
         outcomes.iter().for_each(|outcome| println!("fuzz: {name}: {outcome}"));
     }
-    println!(
-        "fuzz: {name}: {kept} saved and {generated} generated inputs, {} outcomes; SEED={seed}",
-        outcomes.len()
-    );
+    println!("fuzz: {name}: {kept} saved and {generated} generated inputs, {} outcomes; SEED={seed}", outcomes.len());
 }
 
 fn seed_from_clock() -> u64 {
@@ -105,10 +95,7 @@ fn run_input(name: &str, input: &[u8], watchdog: &Watchdog, target: &impl Fn(&[u
     watchdog.disarm();
     match outcome {
         Ok(word) if took <= CPU_TIME_MAX => word,
-        Ok(_) => panic!(
-            "{name}: an input took {took:?} of processor time; {}",
-            save_input(name, input)
-        ),
+        Ok(_) => panic!("{name}: an input took {took:?} of processor time; {}", save_input(name, input)),
         Err(_) => panic!("{name}: an input panicked; {}", save_input(name, input)),
     }
 }
@@ -127,10 +114,7 @@ fn save_input(name: &str, input: &[u8]) -> String {
     }
     let file = std::env::temp_dir().join(format!("fuzz-{name}-{hash:016x}"));
     match std::fs::write(&file, input) {
-        Ok(()) => format!(
-            "saved in {}; fix the bug and add the file to fuzz/corpus/{name}/",
-            file.display()
-        ),
+        Ok(()) => format!("saved in {}; fix the bug and add the file to fuzz/corpus/{name}/", file.display()),
         Err(error) => format!("could not save it ({error}): {input:?}"),
     }
 }
@@ -138,10 +122,7 @@ fn save_input(name: &str, input: &[u8]) -> String {
 /// Returns the words of an outcome, without numbers and without words from the input. Errors with the same shape come from the same branch.
 fn normalize_outcome(outcome: &str, input: &[u8]) -> String {
     let input = String::from_utf8_lossy(input).to_lowercase();
-    let words = outcome
-        .split(|c: char| !c.is_ascii_alphabetic())
-        .filter(|word| word.len() > 1)
-        .take(60);
+    let words = outcome.split(|c: char| !c.is_ascii_alphabetic()).filter(|word| word.len() > 1).take(60);
     let ours: Vec<&str> = words.filter(|word| !input.contains(&word.to_lowercase())).collect();
     ours.join(" ")
 }
@@ -199,10 +180,7 @@ mod tests {
             String::new()
         };
         assert!(catch_unwind(AssertUnwindSafe(|| run_input("self", b"y", &watchdog, &slow))).is_err());
-        assert_eq!(
-            run_input("self", b"z", &watchdog, &|input| format!("{input:?}")),
-            "[122]"
-        );
+        assert_eq!(run_input("self", b"z", &watchdog, &|input| format!("{input:?}")), "[122]");
     }
 
     #[test]
@@ -211,9 +189,6 @@ mod tests {
             normalize_outcome("line 12: \"abc\" is bad", b"abc"),
             normalize_outcome("line 7: \"xyz\" is bad", b"xyz")
         );
-        assert_ne!(
-            normalize_outcome("too long", b"abc"),
-            normalize_outcome("too short", b"abc")
-        );
+        assert_ne!(normalize_outcome("too long", b"abc"), normalize_outcome("too short", b"abc"));
     }
 }

@@ -89,10 +89,7 @@ pub(crate) fn mutate(random: &mut Random, inputs: &[Vec<u8>], words: &[&str], lo
                     _ => 1,
                 };
                 let to = (from + length).min(input.len());
-                input.splice(
-                    from..to,
-                    BOUNDARY_VARINTS[random.below(BOUNDARY_VARINTS.len())].iter().copied(),
-                );
+                input.splice(from..to, BOUNDARY_VARINTS[random.below(BOUNDARY_VARINTS.len())].iter().copied());
             }
             // Joins the beginning of this input and the end of another.
             9 => {
@@ -122,9 +119,7 @@ fn replace_number(random: &mut Random, input: &mut Vec<u8>) {
     while from > 0 && input[from - 1].is_ascii_digit() {
         from -= 1;
     }
-    let to = (from..input.len())
-        .find(|at| !input[*at].is_ascii_digit())
-        .unwrap_or(input.len());
+    let to = (from..input.len()).find(|at| !input[*at].is_ascii_digit()).unwrap_or(input.len());
     let new = if random.below(2) == 0 {
         BOUNDARY_NUMBERS[random.below(BOUNDARY_NUMBERS.len())].to_owned()
     } else {

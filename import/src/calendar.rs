@@ -113,9 +113,7 @@ impl fmt::Display for SkippedEntry {
 /// message begins with the line.
 pub fn read(bytes: &[u8], options: &Options<'_>) -> Result<Events, String> {
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(format!(
-            "line 1: the file is larger than {FILE_BYTES_MAX} bytes; split it into several calendars"
-        ));
+        return Err(format!("line 1: the file is larger than {FILE_BYTES_MAX} bytes; split it into several calendars"));
     }
     read_events(bytes, options).map_err(|problem| problem.to_string())
 }
@@ -211,8 +209,7 @@ impl EventLength {
             }
             EventLength::For(span) => {
                 let end = to_jiff_timestamp(at).to_zoned(series.clock.clone()).checked_add(*span);
-                end.ok()
-                    .map(|end| Timestamp::from_millis(end.timestamp().as_millisecond()))
+                end.ok().map(|end| Timestamp::from_millis(end.timestamp().as_millisecond()))
             }
         };
         end.unwrap_or(Timestamp::MAX)
@@ -261,9 +258,7 @@ impl Reader<'_> {
             }
         }
         // The moved rest of a series can count, although its beginning does not.
-        let moving = events
-            .iter()
-            .filter(|event| event.counts && event.future_range().is_some());
+        let moving = events.iter().filter(|event| event.counts && event.future_range().is_some());
         let moved: BTreeSet<&str> = moving.map(|event| event.uid.as_str()).collect();
         // Series come first: they determine which of the events that replace a time are obsolete.
         let (single, series): (Vec<&Event>, Vec<&Event>) = events
@@ -308,12 +303,7 @@ impl Reader<'_> {
             // A time that begins before `from` can end after it, and a move can bring times into the range from both sides.
             let (mut reach, mut ahead) = (length.end_time(series.first, &series).millis_since(series.first), 0);
             for (at, moved) in moves.iter().filter_map(|(at, moved)| Some((*at, moved.as_ref()?))) {
-                reach = reach.max(
-                    moved
-                        .length
-                        .end_time(moved.series.first, &moved.series)
-                        .millis_since(at),
-                );
+                reach = reach.max(moved.length.end_time(moved.series.first, &moved.series).millis_since(at));
                 ahead = at.plus_millis(DAY_MS).millis_since(moved.series.first).max(ahead);
             }
             let read = |line: &Line, text: &str| self.parse_instant(line, text, &series);
@@ -325,17 +315,12 @@ impl Reader<'_> {
         } else {
             (vec![series.first], Vec::new())
         };
-        let times = times
-            .into_iter()
-            .map(|at| (at, length.end_time(at, &series), series.is_day));
+        let times = times.into_iter().map(|at| (at, length.end_time(at, &series), series.is_day));
         for (at, end, is_day) in times.chain(periods.into_iter().map(|period| (period.from, period.to, false))) {
             let (from, to, is_day) = match moves.range(..=at).next_back() {
                 None if event.counts => (at, end, is_day),
                 Some((_, Some(moved))) => {
-                    let local = series
-                        .clock
-                        .to_datetime(to_jiff_timestamp(at))
-                        .saturating_add(moved.shift);
+                    let local = series.clock.to_datetime(to_jiff_timestamp(at)).saturating_add(moved.shift);
                     let from = local_to_instant(local, &moved.series.clock).unwrap_or(Timestamp::MAX);
                     (from, moved.length.end_time(from, &moved.series), moved.series.is_day)
                 }
@@ -414,10 +399,7 @@ impl Reader<'_> {
         if !event.counts {
             return Ok((at, None));
         }
-        let start = event
-            .start
-            .as_ref()
-            .ok_or_else(|| line.problem_at_line("has no DTSTART beside it"))?;
+        let start = event.start.as_ref().ok_or_else(|| line.problem_at_line("has no DTSTART beside it"))?;
         let mut series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
         // Programs write the new start in UTC, although the series follows its zone.
@@ -430,10 +412,7 @@ impl Reader<'_> {
 
     /// Whether an event is over, even if it cannot be read completely.
     fn is_over(&self, event: &Event) -> bool {
-        let start = event
-            .start
-            .as_ref()
-            .and_then(|line| line.parse_date_or_time(&line.value).ok());
+        let start = event.start.as_ref().and_then(|line| line.parse_date_or_time(&line.value).ok());
         let first = start.and_then(|moment| local_to_instant(moment.local, &TimeZone::UTC));
         let repeats = !(event.rules.is_empty() && event.dates.is_empty());
         !repeats && first.is_some_and(|first| first.plus_millis(ASSUMED_EVENT_LENGTH_MAX_MS) < self.events.from)
@@ -469,11 +448,7 @@ impl Reader<'_> {
         };
         self.uses_clock |= moment.form == DateOrTimeKind::Day || named.is_none();
         let clock = named.unwrap_or_else(|| self.clock.clone());
-        let mut series = Series {
-            first: Timestamp::EPOCH,
-            clock,
-            is_day: moment.form == DateOrTimeKind::Day,
-        };
+        let mut series = Series { first: Timestamp::EPOCH, clock, is_day: moment.form == DateOrTimeKind::Day };
         series.first = series.to_instant(moment).ok_or_else(|| out_of_range_error(start))?;
         Ok(series)
     }
@@ -515,16 +490,11 @@ impl Reader<'_> {
             (Some(line), _) => {
                 let end = self.parse_instant(line, &line.value, series)?;
                 let local = |at: Timestamp| series.clock.to_datetime(to_jiff_timestamp(at));
-                (
-                    line,
-                    EventLength::To(end, local(end).duration_since(local(series.first))),
-                )
+                (line, EventLength::To(end, local(end).duration_since(local(series.first))))
             }
             (None, Some(line)) => (line, EventLength::For(parse_duration(line, &line.value)?)),
             (None, None) => {
-                return Err(start
-                    .problem_at_line("has no DTEND or DURATION beside it, so it takes no time")
-                    .into());
+                return Err(start.problem_at_line("has no DTEND or DURATION beside it, so it takes no time").into());
             }
         };
         let end = length.end_time(series.first, series);
@@ -631,9 +601,7 @@ fn parse_duration(line: &Line, text: &str) -> Result<Span, Problem> {
         .filter(|span| text.starts_with('P') && !span.is_negative() && span.get_years() == 0 && span.get_months() == 0);
     span.ok_or_else(|| {
         let text = truncate_for_message(text);
-        line.problem_at_line(format!(
-            "{text:?} is not a duration; expected for example P1D or PT2H30M"
-        ))
+        line.problem_at_line(format!("{text:?} is not a duration; expected for example P1D or PT2H30M"))
     })
 }
 

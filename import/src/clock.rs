@@ -49,10 +49,7 @@ pub(crate) fn to_local_time(zone: &TimeZone, at: Timestamp) -> DateTime {
 pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<OffsetChange> {
     let mut before = utc_offset_at(zone, to_unix_second(after));
     let mut found = Vec::new();
-    for change in zone
-        .following(to_jiff_timestamp(to_unix_second(after)))
-        .take(CHANGES_MAX)
-    {
+    for change in zone.following(to_jiff_timestamp(to_unix_second(after))).take(CHANGES_MAX) {
         let (at, after) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
         if after != before {
             found.push(OffsetChange { at, before, after });
@@ -66,17 +63,13 @@ pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<Offs
 pub(crate) fn next_backward_clock_change(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
     // A fold that is under way counts too.
     let from = after.plus_millis(-86_400_000);
-    next_offset_changes(zone, from)
-        .into_iter()
-        .find(|change| change.after < change.before)
+    next_offset_changes(zone, from).into_iter().find(|change| change.after < change.before)
 }
 
 /// Returns the next time that the clock is set forward, if it ever is.
 pub(crate) fn next_forward_clock_change(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
     let from = after.plus_millis(-86_400_000);
-    next_offset_changes(zone, from)
-        .into_iter()
-        .find(|change| change.after > change.before)
+    next_offset_changes(zone, from).into_iter().find(|change| change.after > change.before)
 }
 
 /// Whether the clock has shown this time before.

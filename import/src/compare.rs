@@ -142,9 +142,9 @@ impl<'a> LogComparer<'a> {
     pub fn new(jobs: &'a [Job], wanted_host: &'a str, context: &'a Context<'a>) -> Self {
         let zone = context.zones.zone(context.zone).unwrap_or(jiff::tz::TimeZone::UTC);
         let alias = |job: &Job| match &job.origin {
-            Some(Origin::Timer {
-                service, description, ..
-            }) => Some((description.trim_end_matches('.').to_owned(), service.clone())),
+            Some(Origin::Timer { service, description, .. }) => {
+                Some((description.trim_end_matches('.').to_owned(), service.clone()))
+            }
             _ => None,
         };
         let keys = jobs.iter().filter_map(log_key);
@@ -215,11 +215,7 @@ impl<'a> LogComparer<'a> {
 
     /// Counts a line for its day, and records the downtime before a boot.
     fn advance_to(&mut self, at: Timestamp) {
-        let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day {
-            oldest: at,
-            newest: at,
-            lines: 0,
-        });
+        let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day { oldest: at, newest: at, lines: 0 });
         (day.oldest, day.newest, day.lines) = (day.oldest.min(at), day.newest.max(at), day.lines + 1);
         let previous = self.previous.replace(at).unwrap_or(at).min(at);
         let (began, ended) = self.silence;
@@ -294,11 +290,7 @@ impl<'a> LogComparer<'a> {
         let mut results = Vec::new();
         // Lines that share a task count once.
         let mut names = BTreeSet::new();
-        for job in self
-            .jobs
-            .iter()
-            .filter(|job| job.task.is_some() && names.insert(&job.name))
-        {
+        for job in self.jobs.iter().filter(|job| job.task.is_some() && names.insert(&job.name)) {
             let (Some(task), Some(key)) = (&job.task, log_key(job)) else {
                 continue;
             };
@@ -358,10 +350,7 @@ impl Pairing {
         recurrence: &Recurrence,
         starts: &mut Vec<Timestamp>,
     ) -> JobComparison {
-        let mut result = JobComparison {
-            name: job.name.clone(),
-            ..JobComparison::default()
-        };
+        let mut result = JobComparison { name: job.name.clone(), ..JobComparison::default() };
         let delay_ms = delay_ms_max(job, task);
         // A persistent timer makes up for an occurrence at the next boot.
         let is_persistent = task.policy.get("missed") == Some("latest");

@@ -34,12 +34,7 @@ const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
         "depends on anacron: where that is installed, the jobs are in /etc/anacrontab; import either that file or this job",
     ),
     (
-        &[
-            "/etc/cron.hourly",
-            "/etc/cron.daily",
-            "/etc/cron.weekly",
-            "/etc/cron.monthly",
-        ],
+        &["/etc/cron.hourly", "/etc/cron.daily", "/etc/cron.weekly", "/etc/cron.monthly"],
         "many scripts in this folder end at once on a machine with systemd, since timers do their work; import the timers too",
     ),
 ];
@@ -79,10 +74,7 @@ pub fn import_crontabs(files: &[File], dialect: Dialect, context: &Context<'_>) 
         let place = CrontabPlace::of(&file.path);
         let owner = match place {
             CrontabPlace::Spool(_) if file.is_of_system => {
-                return Err(format!(
-                    "--system: {} is the crontab of one user, who could name any other",
-                    file.path
-                ));
+                return Err(format!("--system: {} is the crontab of one user, who could name any other", file.path));
             }
             CrontabPlace::Spool(user) => Some(file.owner.as_deref().unwrap_or(user)),
             _ => file.owner.as_deref(),
@@ -161,10 +153,7 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
             Rc::make_mut(&mut variables).insert(name.to_owned(), value.to_owned());
         } else if !line.is_empty() {
             // In cronie, a `-` keeps the run out of the log.
-            let line = line
-                .strip_prefix('-')
-                .filter(|_| dialect == Dialect::Cronie)
-                .unwrap_or(line);
+            let line = line.strip_prefix('-').filter(|_| dialect == Dialect::Cronie).unwrap_or(line);
             let (schedule, rest) = split_words(line, if line.starts_with('@') { 1 } else { 5 });
             let is_drawing = comment.iter().any(|line| line.contains('|') || line.contains("* "));
             lines.push(Line {
@@ -223,23 +212,14 @@ impl<'a> Crontab<'a> {
                 line.number
             ));
         }
-        Self {
-            file,
-            dialect,
-            context,
-            lines,
-            owner,
-            differences,
-        }
+        Self { file, dialect, context, lines, owner, differences }
     }
 
     /// Why the cron does not read the file at all.
     fn ignore_reason(&self) -> Option<&str> {
         let name = self.file.name();
         let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-        let is_copy = ["~", ".rpmsave", ".rpmorig", ".rpmnew"]
-            .iter()
-            .any(|end| name.ends_with(end));
+        let is_copy = ["~", ".rpmsave", ".rpmorig", ".rpmnew"].iter().any(|end| name.ends_with(end));
         match self.dialect {
             Dialect::Debian if self.file.folder() == "cron.d" && !name.chars().all(is_plain) => Some(
                 "is in a file that the cron there ignores: its name has other characters than letters, digits, - and _",
@@ -268,9 +248,7 @@ impl<'a> Crontab<'a> {
         }
         let ignored = self.ignore_reason().map(str::to_owned);
         // Debian's cron takes all lines of a file or none.
-        let broken = jobs
-            .iter()
-            .find(|(_, job)| job.is_invalid && self.dialect == Dialect::Debian);
+        let broken = jobs.iter().find(|(_, job)| job.is_invalid && self.dialect == Dialect::Debian);
         let broken = broken
             .map(|(line, _)| format!("does not run there: the cron ignores the whole file, because of line {line}"));
         if let Some(why) = ignored.or(broken) {
@@ -282,8 +260,7 @@ impl<'a> Crontab<'a> {
 
     /// Returns the user of a line, which may be empty, and its command.
     fn split_user(&self, line: &Line<'a>) -> (&'a str, &'a str) {
-        self.owner
-            .map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
+        self.owner.map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
     }
 
     /// Converts the lines with the same user and command. They share one task with all their schedules, so that a new one renames none.
@@ -296,11 +273,7 @@ impl<'a> Crontab<'a> {
             (None, "-" | "") => "crontab-".to_owned(),
             (None, file) => format!("{file}-"),
         };
-        let name = format!(
-            "{source}{}-{}",
-            shell::name_from_command(&command),
-            short_hash(identity)
-        );
+        let name = format!("{source}{}-{}", shell::name_from_command(&command), short_hash(identity));
         let (mut jobs, mut repeats) = (Vec::new(), BTreeMap::new());
         let mut tasks = BTreeMap::<_, Vec<&Line<'_>>>::new();
         for line in lines {
@@ -353,10 +326,7 @@ impl<'a> Crontab<'a> {
         };
         let (user, text) = self.split_user(line);
         // With `-n`, cronie sends a mail only after a failure, as a task does.
-        let text = text
-            .strip_prefix("-n ")
-            .filter(|_| self.dialect == Dialect::Cronie)
-            .unwrap_or(text);
+        let text = text.strip_prefix("-n ").filter(|_| self.dialect == Dialect::Cronie).unwrap_or(text);
         draft.origin = Some(Origin::CronLine {
             path: self.file.path.clone(),
             numbers: twins.iter().map(|twin| twin.number).collect(),
@@ -365,9 +335,7 @@ impl<'a> Crontab<'a> {
         });
         let (command, stdin) = split_command_and_stdin(text.trim_start(), self.dialect);
         if self.owner.is_some() && !is_user_name(user) {
-            return draft.into_invalid_job(format!(
-                "is in the crontab of {user:?}, which is not the name of a user"
-            ));
+            return draft.into_invalid_job(format!("is in the crontab of {user:?}, which is not the name of a user"));
         }
         if self.owner.is_none() && !user.is_empty() && (!is_user_name(user) || command.is_empty()) {
             return draft.into_invalid_job(format!(
@@ -379,10 +347,8 @@ impl<'a> Crontab<'a> {
                 .into_invalid_job(r#"is neither a schedule with a command nor a variable such as A=b, A="b" or A="""#);
         }
         if command.starts_with('-') {
-            return draft.into_skipped_job(format!(
-                "has the option {}, which is not understood",
-                split_words(&command, 1).0
-            ));
+            return draft
+                .into_skipped_job(format!("has the option {}, which is not understood", split_words(&command, 1).0));
         }
         if self.dialect == Dialect::Debian && text.len() > DEBIAN_COMMAND_BYTES_MAX {
             return draft.into_invalid_job(format!("has a command of more than {DEBIAN_COMMAND_BYTES_MAX} bytes"));
@@ -403,12 +369,8 @@ impl<'a> Crontab<'a> {
             let what = "the random number is drawn again whenever the cron there reads the file; here it stays";
             draft.differences.push(what.to_owned());
         }
-        let zone = of_cronie("CRON_TZ")
-            .map(|zone| format!("CRON_TZ={zone} "))
-            .unwrap_or_default();
-        let parts = twins
-            .iter()
-            .map(|twin| self.dialect.read(&format!("{zone}{}", twin.schedule), self.context));
+        let zone = of_cronie("CRON_TZ").map(|zone| format!("CRON_TZ={zone} ")).unwrap_or_default();
+        let parts = twins.iter().map(|twin| self.dialect.read(&format!("{zone}{}", twin.schedule), self.context));
         let expression = parts.collect::<Result<Vec<_>, _>>().and_then(|parts| {
             let mut clocks = parts.iter().filter_map(|part| match &part.form {
                 ScheduleForm::Cron(_, clock) => Some(clock),
@@ -434,15 +396,12 @@ impl<'a> Crontab<'a> {
                 _ => name != "LOGNAME",
             };
             if !is_set {
-                draft
-                    .left_out
-                    .push(format!("variable {name}, which the cron there ignores"));
+                draft.left_out.push(format!("variable {name}, which the cron there ignores"));
             }
             is_set
         });
         if self.dialect != Dialect::Busybox {
-            env.entry("PATH".to_owned())
-                .or_insert_with(|| "/usr/bin:/bin".to_owned());
+            env.entry("PATH".to_owned()).or_insert_with(|| "/usr/bin:/bin".to_owned());
         }
         env
     }
@@ -468,12 +427,8 @@ fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDra
         draft.mail_on_failure(address);
     }
     let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
-    draft
-        .left_out
-        .extend(of_mail.map(|name| format!("the effect of {name} on mails")));
-    let of_machine = MACHINE_DIFFERENCES
-        .iter()
-        .filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
+    draft.left_out.extend(of_mail.map(|name| format!("the effect of {name} on mails")));
+    let of_machine = MACHINE_DIFFERENCES.iter().filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
     draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
     draft.differences.extend(shell::exit_code_differences(command));
     let dir = env.get("HOME").cloned();
@@ -509,9 +464,7 @@ fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
 }
 
 fn strip_quotes(text: &str) -> &str {
-    let inner = ['"', '\'']
-        .iter()
-        .find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
+    let inner = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
     inner.unwrap_or(text)
 }
 

@@ -23,23 +23,11 @@ fn expand_macro(text: &str, words: &[&str]) -> String {
         "@minutely" => "* * * * *",
         _ => text,
     };
-    if words.contains(&text) {
-        fields.to_owned()
-    } else {
-        text.to_owned()
-    }
+    if words.contains(&text) { fields.to_owned() } else { text.to_owned() }
 }
 
 /// The `@` words that most systems know.
-const COMMON_MACROS: [&str; 7] = [
-    "@yearly",
-    "@annually",
-    "@monthly",
-    "@weekly",
-    "@daily",
-    "@midnight",
-    "@hourly",
-];
+const COMMON_MACROS: [&str; 7] = ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
 
 /// Returns the fields of an expression, if there are as many as the system wants.
 fn split_fields<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {

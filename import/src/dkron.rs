@@ -12,16 +12,8 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 
 /// Fields in which Dkron keeps the state of a job. Its children name it as their parent.
-const STATE_FIELDS: [&str; 8] = [
-    "id",
-    "success_count",
-    "error_count",
-    "last_success",
-    "last_error",
-    "dependent_jobs",
-    "status",
-    "next",
-];
+const STATE_FIELDS: [&str; 8] =
+    ["id", "success_count", "error_count", "last_success", "last_error", "dependent_jobs", "status", "next"];
 /// Go's time for "not set".
 const ZERO_TIME: &str = "0001-01-01T00:00:00Z";
 /// Dkron's timeout of a request, in seconds.
@@ -99,16 +91,8 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
         draft.mail_on_failure(address);
     }
     convert_tags(record, &mut draft);
-    let processors = record
-        .processors
-        .iter()
-        .flatten()
-        .map(|(name, _)| format!("processor {name}"));
-    let metadata = record
-        .metadata
-        .iter()
-        .flatten()
-        .map(|(name, value)| format!("metadata {name}={value}"));
+    let processors = record.processors.iter().flatten().map(|(name, _)| format!("processor {name}"));
+    let metadata = record.metadata.iter().flatten().map(|(name, value)| format!("metadata {name}={value}"));
     draft.left_out.extend(processors.chain(metadata));
     draft.bounds.count = record.ephemeral.then_some(1);
     let [first, last] = [&record.starts_at, &record.expires_at].map(|text| {
@@ -120,11 +104,7 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
     };
     (draft.bounds.not_before, draft.bounds.until) = (first, last);
     let context_there = Context {
-        zone: record
-            .timezone
-            .as_deref()
-            .filter(|zone| !zone.is_empty())
-            .unwrap_or(context.zone),
+        zone: record.timezone.as_deref().filter(|zone| !zone.is_empty()).unwrap_or(context.zone),
         now: Timestamp::EPOCH,
         ..*context
     };
@@ -132,10 +112,7 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
         Some(parent) => after_parent_expression(parent, &context_there),
         None => crate::translate_expression(Dialect::Dkron, &record.schedule, &context_there),
     };
-    if expression
-        .as_ref()
-        .is_ok_and(|expression| matches!(expression.schedule, Schedule::Every { .. }))
-    {
+    if expression.as_ref().is_ok_and(|expression| matches!(expression.schedule, Schedule::Every { .. })) {
         draft.report_moved_interval("the start of the leader");
     }
     match convert_action(record, &mut draft) {
@@ -148,20 +125,13 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
 fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
     let mut counts = Vec::new();
     for (tag, text) in record.tags.iter().flatten() {
-        let counted = text
-            .rsplit_once(':')
-            .and_then(|(value, count)| Some((value, count.parse::<u32>().ok()?)));
+        let counted = text.rsplit_once(':').and_then(|(value, count)| Some((value, count.parse::<u32>().ok()?)));
         counts.extend(counted.map(|(_, count)| count));
-        draft.add_policy_item(
-            "require",
-            &format!("{tag}={}", counted.map_or(text.as_str(), |(value, _)| value)),
-        );
+        draft.add_policy_item("require", &format!("{tag}={}", counted.map_or(text.as_str(), |(value, _)| value)));
     }
     match counts.into_iter().min() {
         Some(1) => {}
-        Some(count) => draft
-            .differences
-            .push(format!("runs on {count} nodes there, here on one worker")),
+        Some(count) => draft.differences.push(format!("runs on {count} nodes there, here on one worker")),
         None => draft.set_policy("each_worker", "true"),
     }
 }
@@ -169,10 +139,7 @@ fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
 /// Returns the schedule of a job that runs after each success of another one.
 fn after_parent_expression(parent: &str, context: &Context<'_>) -> Result<Expression, TranslationError> {
     let schedule = Schedule::After {
-        parents: vec![TaskRef::Name {
-            namespace: "default".to_owned(),
-            name: parent.to_owned(),
-        }],
+        parents: vec![TaskRef::Name { namespace: "default".to_owned(), name: parent.to_owned() }],
         on: RequiredOutcome::Success,
         each: true,
     };
@@ -193,9 +160,7 @@ fn split_command(command: &str) -> Result<Vec<String>, String> {
                 word.get_or_insert_default();
             }
             ';' | '&' | '|' | '<' | '>' | '(' | ')' | '`' => {
-                return Err(format!(
-                    "has {c} in a command without a shell; quote it, or set \"shell\": \"true\""
-                ));
+                return Err(format!("has {c} in a command without a shell; quote it, or set \"shell\": \"true\""));
             }
             c if c.is_whitespace() => words.extend(word.take()),
             c => word.get_or_insert_default().push(c),
@@ -234,9 +199,7 @@ fn convert_action(record: &DkronJob, draft: &mut JobDraft) -> Result<Action, Str
         "http" => Action::Http(convert_http(&mut config, draft)?),
         other => return Err(format!("uses the executor {other:?}, which has no counterpart here")),
     };
-    draft
-        .left_out
-        .extend(config.0.keys().map(|name| format!("executor_config.{name}")));
+    draft.left_out.extend(config.0.keys().map(|name| format!("executor_config.{name}")));
     Ok(action)
 }
 
@@ -271,9 +234,7 @@ fn convert_shell(config: &mut ExecutorConfig, draft: &mut JobDraft) -> Result<Co
     if let Some(su) = config.take("su") {
         let mut names = su.split(':');
         action.user = names.next().map(str::to_owned);
-        draft
-            .left_out
-            .extend(names.map(|group| format!("the group {group} of executor_config.su")));
+        draft.left_out.extend(names.map(|group| format!("the group {group} of executor_config.su")));
     }
     Ok(action)
 }
@@ -283,16 +244,12 @@ fn convert_http(config: &mut ExecutorConfig, draft: &mut JobDraft) -> Result<Htt
         let lines: Vec<String> = serde_json::from_str(text).ok()?;
         let header = |line: &String| {
             let (name, value) = line.split_once(':')?;
-            Some(Header {
-                name: name.trim().to_owned(),
-                value: value.trim().to_owned(),
-            })
+            Some(Header { name: name.trim().to_owned(), value: value.trim().to_owned() })
         };
         lines.iter().filter(|line| !line.is_empty()).map(header).collect()
     });
-    let statuses = config.parse("expectCode", |list| {
-        list.split(',').map(|status| status.trim().parse().ok()).collect()
-    });
+    let statuses =
+        config.parse("expectCode", |list| list.split(',').map(|status| status.trim().parse().ok()).collect());
     let others = if statuses.is_none() {
         ", and every status is a success; here only 200 to 299 are"
     } else {
@@ -301,10 +258,7 @@ fn convert_http(config: &mut ExecutorConfig, draft: &mut JobDraft) -> Result<Htt
     draft.differences.push(format!("redirects are followed there{others}"));
     let seconds = config.parse("timeout", |seconds| seconds.parse::<u64>().ok());
     Ok(HttpAction {
-        method: config
-            .take("method")
-            .unwrap_or_else(|| "GET".to_owned())
-            .to_ascii_uppercase(),
+        method: config.take("method").unwrap_or_else(|| "GET".to_owned()).to_ascii_uppercase(),
         url: config.take("url").ok_or("has no address")?,
         headers: headers.unwrap_or_default(),
         body: config.take("body").unwrap_or_default().into(),

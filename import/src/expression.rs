@@ -157,9 +157,7 @@ impl Expression {
         let name = |part: &Translation| part.zone.clone().unwrap_or_else(|| context.zone.to_owned());
         let zone = parts.first().map_or_else(|| context.zone.to_owned(), name);
         if parts.iter().any(|part| name(part) != zone) {
-            return Err(TranslationError::Unsupported(
-                "its schedules are in different time zones".to_owned(),
-            ));
+            return Err(TranslationError::Unsupported("its schedules are in different time zones".to_owned()));
         }
         let mut written = Vec::new();
         let mut clock = None;
@@ -194,18 +192,9 @@ impl Expression {
                 ScheduleForm::Other(schedule) => schedule.clone(),
             };
             let runs = compile_schedule(&runs, context.zones)?;
-            Ok(SourceSchedule {
-                answers: part.answers,
-                zone: time_zone.clone().unwrap_or(TimeZone::UTC),
-                runs,
-            })
+            Ok(SourceSchedule { answers: part.answers, zone: time_zone.clone().unwrap_or(TimeZone::UTC), runs })
         });
-        Ok(Self {
-            there: there.collect::<Result<_, _>>()?,
-            schedule,
-            words,
-            here,
-        })
+        Ok(Self { there: there.collect::<Result<_, _>>()?, schedule, words, here })
     }
 
     /// Returns the first runs after an instant here.
@@ -215,9 +204,7 @@ impl Expression {
 
     /// Returns the first runs after an instant there.
     pub fn next_runs_in_source(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
-        collect_runs(after, most, |after| {
-            self.there.iter().filter_map(|there| there.next_after(after)).min()
-        })
+        collect_runs(after, most, |after| self.there.iter().filter_map(|there| there.next_after(after)).min())
     }
 
     /// Compares the runs from an instant on, and after the next clock changes. Each line names runs that are only in one place.
@@ -240,9 +227,7 @@ impl Expression {
             SearchBehavior::SecondsAfterGap(_) => "it keeps the second of a time that the clock skips",
             SearchBehavior::Trigger(_) => "it loses runs when the clock is set forward",
         };
-        let changes = clock::next_offset_changes(&there.zone, now)
-            .into_iter()
-            .take(COMPARED_CLOCK_CHANGES_MAX);
+        let changes = clock::next_offset_changes(&there.zone, now).into_iter().take(COMPARED_CLOCK_CHANGES_MAX);
         let starts = changes.map(|change| clock::from_unix_second(change.at - 1));
         let mut told: Vec<String> = Vec::new();
         for start in std::iter::once(now).chain(starts) {
@@ -295,11 +280,7 @@ pub(crate) fn collect_runs(
 
 fn cron_schedule(written: &[NativeCron], zone: &str, clock: (SkippedTimePolicy, RepeatedTimePolicy)) -> Schedule {
     let (expr, dst) = join_expressions(written, zone, clock);
-    Schedule::Cron {
-        expr,
-        zone: zone.to_owned(),
-        dst,
-    }
+    Schedule::Cron { expr, zone: zone.to_owned(), dst }
 }
 
 fn compile_schedule(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, TranslationError> {
@@ -311,12 +292,7 @@ fn compile_schedule(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence
 
 /// Returns a schedule of fixed instants apart from local time.
 pub(crate) fn non_cron_translation(schedule: Schedule) -> Translation {
-    Translation {
-        form: ScheduleForm::Other(schedule),
-        zone: None,
-        answers: SearchBehavior::Fixed,
-        pool: Vec::new(),
-    }
+    Translation { form: ScheduleForm::Other(schedule), zone: None, answers: SearchBehavior::Fixed, pool: Vec::new() }
 }
 
 /// Returns the schedule of an expression whose runs do not depend on questions.

@@ -15,54 +15,24 @@ pub(crate) struct FieldSpec {
     pub(crate) names: &'static [&'static str],
 }
 
-pub(crate) const SECOND: FieldSpec = FieldSpec {
-    name: "second",
-    least: 0,
-    most: 59,
-    end: 59,
-    names: &[],
-};
-pub(crate) const MINUTE: FieldSpec = FieldSpec {
-    name: "minute",
-    ..SECOND
-};
-pub(crate) const HOUR: FieldSpec = FieldSpec {
-    name: "hour",
-    most: 23,
-    end: 23,
-    ..SECOND
-};
-pub(crate) const MONTH_DAY: FieldSpec = FieldSpec {
-    name: "day",
-    least: 1,
-    most: 31,
-    end: 31,
-    names: &[],
-};
+pub(crate) const SECOND: FieldSpec = FieldSpec { name: "second", least: 0, most: 59, end: 59, names: &[] };
+pub(crate) const MINUTE: FieldSpec = FieldSpec { name: "minute", ..SECOND };
+pub(crate) const HOUR: FieldSpec = FieldSpec { name: "hour", most: 23, end: 23, ..SECOND };
+pub(crate) const MONTH_DAY: FieldSpec = FieldSpec { name: "day", least: 1, most: 31, end: 31, names: &[] };
 pub(crate) const MONTH: FieldSpec = FieldSpec {
     name: "month",
     least: 1,
     most: 12,
     end: 12,
-    names: &[
-        "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
-    ],
+    names: &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"],
 };
 /// Sunday is 0.
-pub(crate) const WEEKDAY: FieldSpec = FieldSpec {
-    name: "weekday",
-    least: 0,
-    most: 6,
-    end: 6,
-    names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"],
-};
+pub(crate) const WEEKDAY: FieldSpec =
+    FieldSpec { name: "weekday", least: 0, most: 6, end: 6, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] };
 /// Sunday is 0 and 7. Wildcards end with Saturday.
 pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
 /// The same, but wildcards and steps without an end include 7.
-pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec {
-    end: 7,
-    ..WEEKDAY_SUNDAY_0_OR_7
-};
+pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec { end: 7, ..WEEKDAY_SUNDAY_0_OR_7 };
 
 /// A system's handling of the forms on which systems disagree.
 #[derive(Clone, Copy, Debug)]
@@ -96,11 +66,8 @@ pub(crate) enum ReversedRange {
 }
 
 /// The forms of this system.
-const NATIVE_SYNTAX: SyntaxRules = SyntaxRules {
-    open: "*?",
-    start: StepWithoutEndRule::ToEnd,
-    reversed: ReversedRange::Refused,
-};
+const NATIVE_SYNTAX: SyntaxRules =
+    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
 
 impl FieldSpec {
     pub(crate) fn invalid_value_error(&self, text: &str) -> TranslationError {
@@ -115,10 +82,7 @@ impl FieldSpec {
             return Ok(self.least + at as u8);
         }
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-        let number = text
-            .parse()
-            .ok()
-            .filter(|number| (self.least..=self.most).contains(number));
+        let number = text.parse().ok().filter(|number| (self.least..=self.most).contains(number));
         number.filter(|_| digits).ok_or_else(|| self.invalid_value_error(text))
     }
 
@@ -169,8 +133,7 @@ impl FieldSpec {
 
     /// Reads a list.
     pub(crate) fn parse_list(&self, text: &str, forms: SyntaxRules) -> Result<u64, TranslationError> {
-        text.split(',')
-            .try_fold(0, |bits, item| Ok(bits | self.parse_item(item, forms)?))
+        text.split(',').try_fold(0, |bits, item| Ok(bits | self.parse_item(item, forms)?))
     }
 
     /// Returns a field that contains the numbers of a list.
@@ -180,11 +143,7 @@ impl FieldSpec {
 
     /// Returns a field with these numbers; `text` is their text in the other system.
     pub(crate) fn field_from_bits(&self, text: &str, numbers: u64) -> Field {
-        Field {
-            numbers: normalize_sunday(self, numbers),
-            special: Vec::new(),
-            text: text.to_owned(),
-        }
+        Field { numbers: normalize_sunday(self, numbers), special: Vec::new(), text: text.to_owned() }
     }
 
     /// Writes a set of numbers as this system reads them: in its original form if it means the same here.
@@ -194,14 +153,8 @@ impl FieldSpec {
             return "*".to_owned();
         }
         // Numbers have at most two digits here.
-        let is_short = text
-            .split(|c: char| !c.is_ascii_digit())
-            .all(|number| number.len() <= 2);
-        if is_short
-            && here
-                .parse_list(text, NATIVE_SYNTAX)
-                .is_ok_and(|same| normalize_sunday(here, same) == numbers)
-        {
+        let is_short = text.split(|c: char| !c.is_ascii_digit()).all(|number| number.len() <= 2);
+        if is_short && here.parse_list(text, NATIVE_SYNTAX).is_ok_and(|same| normalize_sunday(here, same) == numbers) {
             return text.to_owned();
         }
         let in_steps = (2..=self.end / 2).find(|step| range_bits(self.least, self.end, *step) == numbers);
@@ -234,9 +187,7 @@ fn normalize_sunday(unit: &FieldSpec, numbers: u64) -> u64 {
 
 /// Returns the set of every nth number of a range.
 pub(crate) fn range_bits(first: u8, last: u8, step: u8) -> u64 {
-    (first..=last)
-        .step_by(usize::from(step))
-        .fold(0, |bits, number| bits | 1 << number)
+    (first..=last).step_by(usize::from(step)).fold(0, |bits, number| bits | 1 << number)
 }
 
 /// The numbers that a field contains.
@@ -253,11 +204,7 @@ pub(crate) struct Field {
 impl Field {
     /// Returns a field of special forms only.
     pub(crate) fn from_special_forms(form: impl Into<String>) -> Self {
-        Self {
-            numbers: 0,
-            special: vec![form.into()],
-            text: String::new(),
-        }
+        Self { numbers: 0, special: vec![form.into()], text: String::new() }
     }
 
     /// Adds the numbers and special forms of another item of the list.
@@ -326,28 +273,17 @@ impl Fields {
     /// When a field contains nothing, so that the expression never matches.
     pub(crate) fn to_native_cron(&self) -> Result<NativeCron, TranslationError> {
         let (day, weekday) = self.day_fields();
-        let never = [&self.seconds, &self.minutes, &self.hours, &self.months]
-            .into_iter()
-            .any(Field::is_empty);
+        let never = [&self.seconds, &self.minutes, &self.hours, &self.months].into_iter().any(Field::is_empty);
         if never || day.is_empty() || weekday.is_empty() {
             return Err(TranslationError::Never);
         }
         let hour = self.hours.write(&HOUR);
-        let mut fields = vec![
-            self.minutes.write(&MINUTE),
-            hour.clone(),
-            day,
-            self.months.write(&MONTH),
-            weekday,
-        ];
+        let mut fields = vec![self.minutes.write(&MINUTE), hour.clone(), day, self.months.write(&MONTH), weekday];
         if self.years.is_some() || self.seconds.numbers != 1 || !self.seconds.special.is_empty() {
             fields.insert(0, self.seconds.write(&SECOND));
         }
         fields.extend(self.years.clone());
-        Ok(NativeCron {
-            text: fields.join(" "),
-            fixed_hours: !hour.contains('*'),
-        })
+        Ok(NativeCron { text: fields.join(" "), fixed_hours: !hour.contains('*') })
     }
 
     /// Whether the job runs on a day, special forms aside.

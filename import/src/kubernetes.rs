@@ -100,18 +100,12 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
 
 fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context: &Context<'_>) -> Job {
     let metadata = &object["metadata"];
-    let (name, namespace) = (
-        metadata["name"].as_str().unwrap_or_default(),
-        metadata["namespace"].as_str(),
-    );
+    let (name, namespace) = (metadata["name"].as_str().unwrap_or_default(), metadata["namespace"].as_str());
     let mut draft = JobDraft {
         source: format!("{}: {}/{name}", file.path, namespace.unwrap_or("default")),
         name: name.to_owned(),
         namespace: namespace.map(str::to_owned),
-        description: metadata["annotations"]["description"]
-            .as_str()
-            .unwrap_or_default()
-            .to_owned(),
+        description: metadata["annotations"]["description"].as_str().unwrap_or_default().to_owned(),
         schedule: object["spec"]["schedule"].as_str().unwrap_or_default().to_owned(),
         ..JobDraft::default()
     };
@@ -123,10 +117,7 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
     if spec.suspend {
         return draft.into_skipped_job("is suspended there");
     }
-    if let Some(version) = object["apiVersion"]
-        .as_str()
-        .filter(|version| !version.starts_with("batch/"))
-    {
+    if let Some(version) = object["apiVersion"].as_str().filter(|version| !version.starts_with("batch/")) {
         return draft.into_skipped_job(format!("has the apiVersion {version}, which is not understood"));
     }
     report_other_fields(object, &spec, &mut draft);
@@ -164,13 +155,9 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
         CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",
         CronJobAction::Container => "needs a worker that runs containers (--containers)",
     };
-    draft
-        .differences
-        .push(format!("{what}; delete the CronJob when its task is here, or both run"));
+    draft.differences.push(format!("{what}; delete the CronJob when its task is here, or both run"));
     if carrier == CronJobAction::Job
-        && spec.job_template["spec"]["ttlSecondsAfterFinished"]
-            .as_u64()
-            .is_none_or(|kept| kept < 600)
+        && spec.job_template["spec"]["ttlSecondsAfterFinished"].as_u64().is_none_or(|kept| kept < 600)
     {
         let what = "ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs";
         draft.differences.push(what.to_owned());
@@ -196,11 +183,7 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
         ("spec.", &spec.others, &[]),
         ("jobTemplate.", template, &["metadata", "spec"]),
         // The controller gives each Job its own name.
-        (
-            "jobTemplate.metadata.",
-            &template["metadata"],
-            &["name", "labels", "annotations", "creationTimestamp"],
-        ),
+        ("jobTemplate.metadata.", &template["metadata"], &["name", "labels", "annotations", "creationTimestamp"]),
     ];
     for (prefix, object, understood) in levels {
         draft.report_other_fields(prefix, object, understood);
@@ -210,16 +193,11 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
 /// Returns the instant from which an interval counts. That is the last run there; the first instant of the same series since 1970 stays the
 /// same from one import to the next.
 fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Timestamp {
-    let every_ms = schedule
-        .split_once("@every ")
-        .and_then(|(_, every)| parse_duration(every).ok());
+    let every_ms = schedule.split_once("@every ").and_then(|(_, every)| parse_duration(every).ok());
     let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
         return Timestamp::EPOCH;
     };
-    let known = [
-        &object["status"]["lastScheduleTime"],
-        &object["metadata"]["creationTimestamp"],
-    ];
+    let known = [&object["status"]["lastScheduleTime"], &object["metadata"]["creationTimestamp"]];
     let known = known.iter().find_map(|at| at.as_str()?.parse::<Timestamp>().ok());
     if known.is_none() {
         draft.report_moved_interval("the creation of the CronJob");
@@ -229,9 +207,7 @@ fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Time
 
 /// Returns the schedule that a CronJob really has. The name of a Job has whole minutes, so there is at most one in each.
 fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
-    let every_ms = given
-        .strip_prefix("@every ")
-        .and_then(|every| parse_duration(every).ok());
+    let every_ms = given.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
         return given;
     }
@@ -262,9 +238,7 @@ fn convert_retry_policy(job: &Value, draft: &mut JobDraft) {
     if let Some(limit) = limits.into_iter().flatten().min() {
         draft.set_policy("time_limit", &format!("{limit}s"));
         if retries > 0 {
-            draft.differences.push(format!(
-                "each try has {limit}s here; there, all tries have them together"
-            ));
+            draft.differences.push(format!("each try has {limit}s here; there, all tries have them together"));
         }
     }
 }
@@ -280,9 +254,7 @@ fn action_from_template(template: &Value, namespace: Option<&str>) -> Action {
     let metadata = parts.into_iter().filter(|(_, value)| !value.is_null());
     let metadata: BTreeMap<&str, Value> = metadata.collect();
     let job = json!({ "metadata": metadata, "spec": template["spec"] });
-    Action::Kubernetes(KubernetesAction {
-        job: job.to_string().into(),
-    })
+    Action::Kubernetes(KubernetesAction { job: job.to_string().into() })
 }
 
 #[cfg(test)]
@@ -291,11 +263,8 @@ mod tests {
 
     #[test]
     fn an_interval_below_a_minute_becomes_a_minute() {
-        for (given, expected) in [
-            ("@every 20s", "@every 1m"),
-            ("@every 90s", "@every 90s"),
-            ("* * * * *", "* * * * *"),
-        ] {
+        for (given, expected) in [("@every 20s", "@every 1m"), ("@every 90s", "@every 90s"), ("* * * * *", "* * * * *")]
+        {
             let mut draft = JobDraft::default();
             assert_eq!(effective_schedule(given, &mut draft), expected);
             assert_eq!(draft.differences.is_empty(), given == expected);

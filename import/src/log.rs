@@ -4,9 +4,7 @@ use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use serde_json::Value;
 
-const MONTHS: [&str; 12] = [
-    "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
-];
+const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 /// A line without a year may be this far in the future, because of a wrong zone or clock.
 const FUTURE_MS_MAX: i64 = 86_400_000;
 /// A line may be this much older than the one before it, although the clock was not set back.
@@ -44,13 +42,7 @@ pub(crate) struct LineParser {
 
 impl LineParser {
     pub(crate) fn new(zone: TimeZone, now: Timestamp) -> Self {
-        Self {
-            zone,
-            now,
-            previous: Timestamp::MIN,
-            boot_id: None,
-            host: String::new(),
-        }
+        Self { zone, now, previous: Timestamp::MIN, boot_id: None, host: String::new() }
     }
 
     /// Returns the time of a line, if it has one, and its event. Returns `None` if the line is not understood.
@@ -207,10 +199,7 @@ mod tests {
 
     #[test]
     fn every_format_gives_the_same_start() {
-        let start = Event::Command {
-            user: "ann".to_owned(),
-            command: "backup (all)".to_owned(),
-        };
+        let start = Event::Command { user: "ann".to_owned(), command: "backup (all)".to_owned() };
         for line in [
             "Dec  1 03:00:01 web1 CRON[81]: (ann) CMD (backup (all))",
             "Dec 01 03:00:01.000200 web1 CROND[81]: (ann) CMD (   backup (all) )",

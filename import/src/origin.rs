@@ -40,9 +40,7 @@ pub enum Origin {
 
 /// Skips the timers that are taken over. They stay enabled, and a second task would double their starts.
 pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
-    let drop_ins = files
-        .iter()
-        .filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none());
+    let drop_ins = files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none());
     let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();
     for job in jobs {
         if matches!(&job.origin, Some(Origin::Timer { unit, .. }) if units.contains(&unit.as_str())) {
@@ -103,25 +101,16 @@ mod tests {
         let crontab = b"A=1\r\n  @daily backup\n  @daily backup";
         let marker = take_over_marker("web1.backup");
         let marked = mark_line(crontab, 3, "backup", &marker).expect("the line");
-        assert_eq!(
-            marked,
-            format!("A=1\r\n  @daily backup\n{marker}  @daily backup").as_bytes()
-        );
+        assert_eq!(marked, format!("A=1\r\n  @daily backup\n{marker}  @daily backup").as_bytes());
         assert_eq!(unmark_line(&marked, &take_over_marker("web1.back")), marked);
         let edit = &b"# caf\xe9\n"[..];
-        assert_eq!(
-            unmark_line(&[edit, &marked].concat(), &marker),
-            [edit, crontab].concat()
-        );
+        assert_eq!(unmark_line(&[edit, &marked].concat(), &marker), [edit, crontab].concat());
     }
 
     #[test]
     fn line_that_has_changed_is_not_marked() {
         for number in 0..4 {
-            assert_eq!(
-                mark_line(b"# @daily backup\n@daily other\n", number, "backup", "#"),
-                None
-            );
+            assert_eq!(mark_line(b"# @daily backup\n@daily other\n", number, "backup", "#"), None);
         }
     }
 }

@@ -43,11 +43,7 @@ pub struct File {
 impl File {
     /// Returns a job that stands for the whole file.
     pub(crate) fn to_draft(&self) -> JobDraft {
-        JobDraft {
-            source: self.path.clone(),
-            name: self.name().to_owned(),
-            ..JobDraft::default()
-        }
+        JobDraft { source: self.path.clone(), name: self.name().to_owned(), ..JobDraft::default() }
     }
 
     /// Returns the last part of the path.
@@ -170,10 +166,7 @@ impl JobDraft {
 
     /// Returns a job that the other system refuses.
     pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> Job {
-        Job {
-            is_invalid: true,
-            ..self.into_skipped_job(why)
-        }
+        Job { is_invalid: true, ..self.into_skipped_job(why) }
     }
 
     /// Returns a job that has no task.
@@ -213,11 +206,7 @@ impl JobDraft {
             let user = command.user.as_deref().unwrap_or("the worker's user");
             let text = match &command.argv[..] {
                 [program, flag, script] if flag == "-c" && shell::is_shell(program) => script.clone(),
-                words => words
-                    .iter()
-                    .map(|word| shell::quote(word))
-                    .collect::<Vec<_>>()
-                    .join(" "),
+                words => words.iter().map(|word| shell::quote(word)).collect::<Vec<_>>().join(" "),
             };
             action_words = format!("as {user}: {}", text.replace('\n', "\\n"));
             let words = command.argv.iter().chain(command.env.values());
@@ -245,10 +234,7 @@ impl JobDraft {
         }
         self.differences.splice(0..0, expression.differences(context.now));
         if self.jitter_ms > 0 {
-            self.bounds.jitter = Some(Jitter {
-                ms: self.jitter_ms,
-                seed: 0,
-            });
+            self.bounds.jitter = Some(Jitter { ms: self.jitter_ms, seed: 0 });
         }
         let mut task = TaskSpec {
             params: Default::default(),
@@ -322,9 +308,8 @@ pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job>
             let others = others.map(|other| jobs[*other].source.as_str()).collect::<Vec<_>>();
             let (others, job) = (others.join(", "), &mut jobs[*index]);
             if are_equal {
-                job.differences.push(format!(
-                    "shares its task with {others}; it starts once when their times coincide"
-                ));
+                job.differences
+                    .push(format!("shares its task with {others}; it starts once when their times coincide"));
             } else {
                 job.is_invalid = true;
                 job.skip(format!(

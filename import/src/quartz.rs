@@ -11,25 +11,10 @@ use sched_proto::action::{Action, WorkerAction};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Elements of a job that are carried over. A task without a schedule stays, so it is always durable.
-const JOB_ELEMENTS: [&str; 6] = [
-    "name",
-    "group",
-    "description",
-    "job-class",
-    "job-data-map",
-    "durability",
-];
+const JOB_ELEMENTS: [&str; 6] = ["name", "group", "description", "job-class", "job-data-map", "durability"];
 /// The same for every trigger.
-const TRIGGER_ELEMENTS: [&str; 8] = [
-    "name",
-    "group",
-    "description",
-    "job-name",
-    "job-group",
-    "start-time",
-    "end-time",
-    "misfire-instruction",
-];
+const TRIGGER_ELEMENTS: [&str; 8] =
+    ["name", "group", "description", "job-name", "job-group", "start-time", "end-time", "misfire-instruction"];
 /// The kinds of trigger, with their own elements.
 const TRIGGER_KINDS: [(&str, &[&str]); 3] = [
     ("cron", &["cron-expression", "time-zone"]),
@@ -49,9 +34,7 @@ pub fn import_quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, 
         documents.push((file, document));
     }
     let of = |name: &'static str| {
-        let nodes = documents
-            .iter()
-            .flat_map(|(file, document)| document.descendants().map(move |node| (*file, node)));
+        let nodes = documents.iter().flat_map(|(file, document)| document.descendants().map(move |node| (*file, node)));
         nodes.filter(move |(_, node)| node.tag_name().name() == name)
     };
     // A trigger may be in another file than its job.
@@ -71,16 +54,9 @@ pub fn import_quartz(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, 
     for job in &jobs {
         triggers.remove(&job.name);
     }
-    for (name, (file, trigger)) in triggers
-        .iter()
-        .flat_map(|(name, own)| own.iter().map(move |one| (name, one)))
-    {
+    for (name, (file, trigger)) in triggers.iter().flat_map(|(name, own)| own.iter().map(move |one| (name, one))) {
         let draft = JobDraft {
-            source: format!(
-                "{}: trigger {}",
-                file.path,
-                child_text(*trigger, "name").unwrap_or_default()
-            ),
+            source: format!("{}: trigger {}", file.path, child_text(*trigger, "name").unwrap_or_default()),
             name: name.clone(),
             ..JobDraft::default()
         };
@@ -108,9 +84,7 @@ fn job_name(node: Node<'_, '_>, prefix: &str) -> String {
 fn report_other_elements(node: Node<'_, '_>, understood: &[&str], draft: &mut JobDraft) {
     let parent = node.tag_name().name();
     let attributes = node.attributes().filter(|_| node != node.document().root_element());
-    draft
-        .left_out
-        .extend(attributes.map(|attribute| format!("{parent}/@{}", attribute.name())));
+    draft.left_out.extend(attributes.map(|attribute| format!("{parent}/@{}", attribute.name())));
     let mut seen = BTreeSet::new();
     for child in node.children().filter(Node::is_element) {
         let name = child.tag_name().name();
@@ -128,11 +102,7 @@ fn report_other_elements(node: Node<'_, '_>, understood: &[&str], draft: &mut Jo
 /// Returns the data of a job, to which a single trigger adds its own.
 fn read_data(nodes: &[Node<'_, '_>], draft: &mut JobDraft) -> serde_json::Map<String, serde_json::Value> {
     let mut data = serde_json::Map::new();
-    for map in nodes
-        .iter()
-        .flat_map(Node::children)
-        .filter(|child| child.tag_name().name() == "job-data-map")
-    {
+    for map in nodes.iter().flat_map(Node::children).filter(|child| child.tag_name().name() == "job-data-map") {
         report_other_elements(map, &["entry"], draft);
         for entry in map.children().filter(|child| child.tag_name().name() == "entry") {
             report_other_elements(entry, &["key", "value"], draft);
@@ -144,12 +114,8 @@ fn read_data(nodes: &[Node<'_, '_>], draft: &mut JobDraft) -> serde_json::Map<St
 }
 
 fn convert_misfire_instructions(triggers: &[Node<'_, '_>], draft: &mut JobDraft) {
-    let instructions = triggers
-        .iter()
-        .map(|trigger| child_text(*trigger, "misfire-instruction"));
-    let instructions: Vec<&str> = instructions
-        .map(|text| text.unwrap_or("MISFIRE_INSTRUCTION_SMART_POLICY"))
-        .collect();
+    let instructions = triggers.iter().map(|trigger| child_text(*trigger, "misfire-instruction"));
+    let instructions: Vec<&str> = instructions.map(|text| text.unwrap_or("MISFIRE_INSTRUCTION_SMART_POLICY")).collect();
     let skips = |text: &&str| text.ends_with("_DO_NOTHING") || text.contains("_RESCHEDULE_NEXT_");
     let catches_up = |text: &&str| {
         text.ends_with("_SMART_POLICY") || text.ends_with("_FIRE_ONCE_NOW") || text.ends_with("_FIRE_NOW")
@@ -159,17 +125,12 @@ fn convert_misfire_instructions(triggers: &[Node<'_, '_>], draft: &mut JobDraft)
         true => draft.set_policy("missed", "skip"),
         false => draft.catch_up(),
     }
-    let others = instructions
-        .iter()
-        .filter(|text| if is_skipping { !skips(text) } else { !catches_up(text) });
+    let others = instructions.iter().filter(|text| if is_skipping { !skips(text) } else { !catches_up(text) });
     draft.left_out.extend(others.map(|text| format!("{text} of a trigger")));
 }
 
 fn convert_job(file: &File, node: Node<'_, '_>, own: &[Node<'_, '_>], context: &Context<'_>) -> Job {
-    let (name, group) = (
-        child_text(node, "name").unwrap_or_default(),
-        child_text(node, "group").unwrap_or("DEFAULT"),
-    );
+    let (name, group) = (child_text(node, "name").unwrap_or_default(), child_text(node, "group").unwrap_or("DEFAULT"));
     let schedules: Vec<&str> = own
         .iter()
         .filter_map(|trigger| child_text(*trigger, "cron-expression").or(child_text(*trigger, "repeat-interval")))
@@ -185,9 +146,7 @@ fn convert_job(file: &File, node: Node<'_, '_>, own: &[Node<'_, '_>], context: &
         return draft.into_skipped_job("has no class");
     };
     if class == NODE_QUEUE {
-        return draft.into_skipped_job(format!(
-            "has the class {class}, which is the queue of the cluster's backups"
-        ));
+        return draft.into_skipped_job(format!("has the class {class}, which is the queue of the cluster's backups"));
     }
     if own.is_empty() {
         return draft.into_skipped_job("has no trigger");
@@ -198,12 +157,8 @@ fn convert_job(file: &File, node: Node<'_, '_>, own: &[Node<'_, '_>], context: &
     for ancestor in node.ancestors().skip(1).filter(Node::is_element) {
         report_other_elements(ancestor, &["schedule", "job", "trigger"], &mut draft);
     }
-    draft.differences.push(format!(
-        "its class is started by a remote worker that serves the queue {class}"
-    ));
-    let parts = own
-        .iter()
-        .map(|trigger| translate_trigger(*trigger, own.len() == 1, &mut draft, context));
+    draft.differences.push(format!("its class is started by a remote worker that serves the queue {class}"));
+    let parts = own.iter().map(|trigger| translate_trigger(*trigger, own.len() == 1, &mut draft, context));
     let parts = parts.collect::<Result<Vec<_>, _>>();
     if own.len() > 1 && draft.bounds != Default::default() {
         return draft.into_skipped_job("has several triggers, of which some begin or end; a task has one schedule");
@@ -214,12 +169,8 @@ fn convert_job(file: &File, node: Node<'_, '_>, own: &[Node<'_, '_>], context: &
     };
     let action = Action::Worker(WorkerAction {
         queue: class.to_owned(),
-        payload: if data.is_empty() {
-            Vec::new()
-        } else {
-            serde_json::Value::Object(data).to_string().into_bytes()
-        }
-        .into(),
+        payload: if data.is_empty() { Vec::new() } else { serde_json::Value::Object(data).to_string().into_bytes() }
+            .into(),
         progress_timeout_ms: None,
     });
     let expression = parts.and_then(|parts| Expression::new(parts, context));
@@ -240,35 +191,20 @@ fn translate_trigger(
     };
     let data: &[&str] = if is_single { &["job-data-map"] } else { &[] };
     report_other_elements(trigger, &[&TRIGGER_ELEMENTS[..], elements, data].concat(), draft);
-    let time = |name: &str| {
-        child_text(trigger, name)
-            .map(|at| parse_instant(at, context))
-            .transpose()
-    };
+    let time = |name: &str| child_text(trigger, name).map(|at| parse_instant(at, context)).transpose();
     let (start, end) = (time("start-time")?, time("end-time")?);
     draft.bounds.until = end.or(draft.bounds.until);
     if kind == "cron" {
         draft.bounds.not_before = start.or(draft.bounds.not_before);
         let zone = child_text(trigger, "time-zone");
-        let context_there = Context {
-            zone: zone.unwrap_or(context.zone),
-            ..*context
-        };
-        let read = Dialect::Quartz.read(
-            child_text(trigger, "cron-expression").unwrap_or_default(),
-            &context_there,
-        )?;
-        return Ok(Translation {
-            zone: zone.map(str::to_owned),
-            ..read
-        });
+        let context_there = Context { zone: zone.unwrap_or(context.zone), ..*context };
+        let read = Dialect::Quartz.read(child_text(trigger, "cron-expression").unwrap_or_default(), &context_there)?;
+        return Ok(Translation { zone: zone.map(str::to_owned), ..read });
     }
     let unit_ms = match child_text(trigger, "repeat-interval-unit") {
         None if kind == "simple" => 1,
         None => {
-            return Err(TranslationError::Unsupported(
-                "an interval in days has no counterpart here".to_owned(),
-            ));
+            return Err(TranslationError::Unsupported("an interval in days has no counterpart here".to_owned()));
         }
         Some("SECOND") => 1000,
         Some("MINUTE") => 60_000,
@@ -294,10 +230,7 @@ fn translate_trigger(
     if start.is_none() {
         draft.report_moved_interval("the start of the scheduler");
     }
-    Ok(non_cron_translation(Schedule::Every {
-        every_ms,
-        anchor: start.unwrap_or(Timestamp::EPOCH),
-    }))
+    Ok(non_cron_translation(Schedule::Every { every_ms, anchor: start.unwrap_or(Timestamp::EPOCH) }))
 }
 
 /// Reads a time with an offset, or a local one.

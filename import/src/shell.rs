@@ -15,31 +15,16 @@ const INFALLIBLE_PROGRAMS: [&str; 2] = ["date", "hostname"];
 
 /// Programs that start another one and report its failure in their own way, with what that means for a run.
 const WRAPPERS: [(&[&str], &str); 4] = [
-    (
-        &["run-one"],
-        "ends with 1 while its job still runs, and here that run fails; use overlap: skip instead",
-    ),
+    (&["run-one"], "ends with 1 while its job still runs, and here that run fails; use overlap: skip instead"),
     (
         &["cronic"],
         "ends with 0 when its job fails, so no run fails here; remove it. Text on standard error is no failure here",
     ),
     (
-        &[
-            "cronwrap",
-            "cronwrapper",
-            "cron-wrapper",
-            "croncape",
-            "cronutils",
-            "shush",
-            "runitor",
-            "cronitor",
-        ],
+        &["cronwrap", "cronwrapper", "cron-wrapper", "croncape", "cronutils", "shush", "runitor", "cronitor"],
         "reports failures in its own way; here only its exit code counts, so check that it passes on that of its job",
     ),
-    (
-        &["chronic"],
-        "hides the output of successful runs, which a task would keep; it passes on the exit code",
-    ),
+    (&["chronic"], "hides the output of successful runs, which a task would keep; it passes on the exit code"),
 ];
 
 /// Writes a text so that a shell leaves it as it is.
@@ -115,9 +100,7 @@ impl Step {
         let found = programs.into_iter().find(|(program, letter)| {
             let from_program = self.words.iter().skip_while(|word| base_name(word) != *program);
             // Options after the job of `setsid` belong to that job.
-            let mut options = from_program
-                .skip(1)
-                .take_while(|word| *program != "setsid" || word.starts_with('-'));
+            let mut options = from_program.skip(1).take_while(|word| *program != "setsid" || word.starts_with('-'));
             options.any(|word| {
                 word == "--fork" || (word.starts_with('-') && !word.starts_with("--") && word.contains(*letter))
             })
@@ -135,16 +118,11 @@ impl Step {
 
     /// Whether it does the work of a job, and does not only prepare it.
     fn is_work(&self) -> bool {
-        let prepares = [
-            "cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask",
-        ];
+        let prepares = ["cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask"];
         // Some lines let an interpreter sleep.
         !self.is_test()
             && !self.words.iter().any(|word| word.starts_with("sleep "))
-            && self
-                .words
-                .first()
-                .is_some_and(|word| !prepares.contains(&word.as_str()))
+            && self.words.first().is_some_and(|word| !prepares.contains(&word.as_str()))
     }
 }
 
@@ -221,10 +199,7 @@ fn script_differences(line: &str) -> Vec<String> {
             step.operator
         ));
     }
-    if steps
-        .iter()
-        .any(|step| step.words.first().is_some_and(|word| word == "done"))
-    {
+    if steps.iter().any(|step| step.words.first().is_some_and(|word| word == "done")) {
         found.push("only the last round of its loop reaches the exit code; cron mails the errors of all".to_owned());
     }
     if has_fallible_substitution(line) {
@@ -232,9 +207,7 @@ fn script_differences(line: &str) -> Vec<String> {
     }
     let is_guard = |step: &Step| step.is_test() && step.operator == "&&";
     let has_alternative = steps.iter().any(|step| step.operator == "||");
-    let has_probe = steps
-        .get(first_work)
-        .is_some_and(|step| step.is_probe() && step.operator == "&&");
+    let has_probe = steps.get(first_work).is_some_and(|step| step.is_probe() && step.operator == "&&");
     if (has_probe || steps[..first_work].iter().any(is_guard)) && !has_alternative && !line.starts_with("if ") {
         found.push("if its test is false, the exit code is 1: cron ignores that, and here the run fails".to_owned());
     }
@@ -247,10 +220,7 @@ fn script_differences(line: &str) -> Vec<String> {
             "{program} leaves its job in the background, so the run may end at once, without the job's exit code"
         ));
     }
-    if steps
-        .iter()
-        .any(|step| step.is_negated && step.is_work() && !step.is_probe() && step.operator != ";")
-    {
+    if steps.iter().any(|step| step.is_negated && step.is_work() && !step.is_probe() && step.operator != ";") {
         found.push("`!` inverts the exit code: cron ignores that, and here a success counts as a failure".to_owned());
     }
     found
@@ -287,21 +257,13 @@ pub(crate) fn name_from_command(command: &str) -> String {
                 if found.is_empty() => {}
             name => {
                 let plain = |c: char| {
-                    if c.is_alphanumeric() || "._".contains(c) {
-                        c
-                    } else {
-                        '-'
-                    }
+                    if c.is_alphanumeric() || "._".contains(c) { c } else { '-' }
                 };
                 found.push(name.chars().take(NAME_WORD_CHARS_MAX).map(plain).collect());
             }
         }
     }
-    if found.is_empty() {
-        "job".to_owned()
-    } else {
-        found.join("-")
-    }
+    if found.is_empty() { "job".to_owned() } else { found.join("-") }
 }
 
 #[cfg(test)]
@@ -312,19 +274,10 @@ mod tests {
     fn task_name_is_derived_from_program_and_arguments() {
         for (command, expected) in [
             ("php app send-invoices", "php-app-send-invoices"),
-            (
-                "cd /srv && php artisan queue:restart >> /var/log/q 2>&1",
-                "php-artisan-queue-restart",
-            ),
-            (
-                ". venv/bin/activate && python manage.py clearsessions",
-                "python-manage.py-clearsessions",
-            ),
+            ("cd /srv && php artisan queue:restart >> /var/log/q 2>&1", "php-artisan-queue-restart"),
+            (". venv/bin/activate && python manage.py clearsessions", "python-manage.py-clearsessions"),
             ("nice -n 19 flock -n /run/b.lock /opt/borg-backup.sh", "borg-backup.sh"),
-            (
-                "test -x /usr/sbin/anacron || { cd / && run-parts --report /etc/cron.daily; }",
-                "cron.daily",
-            ),
+            ("test -x /usr/sbin/anacron || { cd / && run-parts --report /etc/cron.daily; }", "cron.daily"),
             ("curl -u ann@example.org https://example.org/a,b", "curl-a-b"),
             ("if [ -x /bin/a ]; then cronic /bin/a sync; fi", "a-sync"),
             ("d=$(sed 's/(a)/b/' c); perl -e 'sleep 9' && find $d", "find"),
@@ -370,10 +323,7 @@ mod tests {
             ("find a ! -name b", ""),
         ] {
             let found = exit_code_differences(command).concat();
-            assert!(
-                found.contains(expected) && found.is_empty() == expected.is_empty(),
-                "{command}: {found}"
-            );
+            assert!(found.contains(expected) && found.is_empty() == expected.is_empty(), "{command}: {found}");
         }
     }
 }

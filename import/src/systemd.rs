@@ -19,14 +19,8 @@ use unit::{Unit, Units};
 /// The default of `AccuracySec`. A timer with more can start notably later than its task.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
 /// Settings that start a timer. An empty one removes all that are above it.
-const TRIGGERS: [&str; 6] = [
-    "OnCalendar",
-    "OnActiveSec",
-    "OnBootSec",
-    "OnStartupSec",
-    "OnUnitActiveSec",
-    "OnUnitInactiveSec",
-];
+const TRIGGERS: [&str; 6] =
+    ["OnCalendar", "OnActiveSec", "OnBootSec", "OnStartupSec", "OnUnitActiveSec", "OnUnitInactiveSec"];
 
 /// Reads the timers among unit files, with their drop-ins. Links in folders such as `timers.target.wants` name the timers that are enabled;
 /// without such folders, all are. An empty file masks a unit.
@@ -88,15 +82,11 @@ fn convert_timer(
     if !service.ends_with(".service") {
         return Err(format!("starts {service}, which is not a service"));
     }
-    let unit = units
-        .load(&service)
-        .map_err(|why| format!("starts {service}, which {why}"))?;
+    let unit = units.load(&service).map_err(|why| format!("starts {service}, which {why}"))?;
     for (name, unit) in [(service.as_str(), &unit), (name, &timer)] {
         if let Some(text) = unit.last_value("Unit", "Description") {
             let expanded = Specifiers::new(name, manager).expand(text).ok();
-            draft.description = expanded
-                .filter(|text| command::is_literal(text))
-                .unwrap_or_else(|| text.to_owned());
+            draft.description = expanded.filter(|text| command::is_literal(text)).unwrap_or_else(|| text.to_owned());
         }
     }
     let description = unit.last_value("Unit", "Description").unwrap_or_default();
@@ -108,9 +98,7 @@ fn convert_timer(
         path: draft.source.clone(),
         unit: name.to_owned(),
         service: service.clone(),
-        description: Specifiers::new(&service, manager)
-            .expand(description)
-            .unwrap_or_default(),
+        description: Specifiers::new(&service, manager).expand(description).unwrap_or_default(),
         accuracy_ms: accuracy.unwrap_or(ACCURACY_DEFAULT_MS),
     });
     let action = service::convert_service(&unit, Specifiers::new(&service, manager), draft)?;
@@ -129,16 +117,12 @@ fn convert_timer_policies(timer: &Unit, has_calendar: bool, draft: &mut JobDraft
         true if has_calendar => draft.catch_up(),
         true => {
             draft.set_policy("missed", "skip");
-            draft
-                .left_out
-                .push("Persistent=true, which systemd ignores without OnCalendar".to_owned());
+            draft.left_out.push("Persistent=true, which systemd ignores without OnCalendar".to_owned());
         }
         false => draft.set_policy("missed", "skip"),
     }
     draft.jitter_ms = timer.parse("Timer", "RandomizedDelaySec", parse_time_span).unwrap_or(0);
-    timer.parse("Timer", "AccuracySec", |text| {
-        parse_time_span(text).filter(|ms| *ms <= ACCURACY_DEFAULT_MS)
-    });
+    timer.parse("Timer", "AccuracySec", |text| parse_time_span(text).filter(|ms| *ms <= ACCURACY_DEFAULT_MS));
     timer.flag("Timer", "RemainAfterElapse");
     for name in ["OnClockChange", "OnTimezoneChange", "WakeSystem", "FixedRandomDelay"] {
         timer.accept_off("Timer", name);
@@ -152,26 +136,16 @@ fn translate_triggers(
     draft: &mut JobDraft,
     context: &Context<'_>,
 ) -> Result<Expression, String> {
-    let interval = triggers
-        .iter()
-        .find(|(name, _)| name.starts_with("OnUnit") && calendars.is_empty());
-    let others = triggers
-        .iter()
-        .filter(|trigger| trigger.0 != "OnCalendar" && Some(*trigger) != interval);
-    draft
-        .left_out
-        .extend(others.map(|(name, text)| format!("{name}={text}")));
+    let interval = triggers.iter().find(|(name, _)| name.starts_with("OnUnit") && calendars.is_empty());
+    let others = triggers.iter().filter(|trigger| trigger.0 != "OnCalendar" && Some(*trigger) != interval);
+    draft.left_out.extend(others.map(|(name, text)| format!("{name}={text}")));
     let parts = if let Some((name, text)) = interval {
         draft.schedule = format!("{name}={text}");
         if triggers.iter().all(|(name, _)| name.starts_with("OnUnit")) {
             let what = "may not run there: its timer waits until something else has started its service; here it starts by itself";
             draft.differences.push(what.to_owned());
         }
-        draft.report_moved_interval(if *name == "OnUnitActiveSec" {
-            "its last start"
-        } else {
-            "its last end"
-        });
+        draft.report_moved_interval(if *name == "OnUnitActiveSec" { "its last start" } else { "its last end" });
         Ok(vec![non_cron_translation(Schedule::Every {
             every_ms: parse_time_span(text).ok_or_else(|| format!("{name}={text} is not valid there"))?,
             anchor: sched_core::Timestamp::EPOCH,
@@ -179,14 +153,10 @@ fn translate_triggers(
     } else if calendars.is_empty() {
         return Err("starts only after an event, such as the start of the machine; keep it where it is".to_owned());
     } else {
-        let parts = calendars
-            .iter()
-            .map(|text| systemd::translate_on_calendar(text, context));
+        let parts = calendars.iter().map(|text| systemd::translate_on_calendar(text, context));
         parts.collect::<Result<_, TranslationError>>()
     };
-    parts
-        .and_then(|parts| Expression::new(parts, context))
-        .map_err(|problem| problem.to_string())
+    parts.and_then(|parts| Expression::new(parts, context)).map_err(|problem| problem.to_string())
 }
 
 /// Reads a time span, such as `1h 30min`, `1.5h` or `90`, in milliseconds.
@@ -194,9 +164,7 @@ fn parse_time_span(text: &str) -> Option<u64> {
     let mut total = 0u64;
     let mut rest = text.trim();
     while !rest.is_empty() {
-        let digits = rest
-            .find(|c: char| !c.is_ascii_digit() && c != '.')
-            .unwrap_or(rest.len());
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
         let (number, after) = rest.split_at(digits);
         let after = after.trim_start();
         let letters = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());

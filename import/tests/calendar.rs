@@ -77,20 +77,8 @@ fn closed_times_for_event(lines: &str) -> Vec<String> {
 const FIXTURE_CASES: &[(&str, &[&str])] = &[
     ("date_without_type", &["2027-05-05T22:00Z/2027-05-06T22:00Z"]),
     ("end_is_the_start", &["2027-10-31T23:00Z/2027-11-01T23:00Z"]),
-    (
-        "exdate_is_a_date",
-        &[
-            "2027-01-05T01:00Z/2027-01-05T03:00Z",
-            "2027-01-07T01:00Z/2027-01-07T03:00Z",
-        ],
-    ),
-    (
-        "instance_cancelled",
-        &[
-            "2027-02-28T23:00Z/2027-03-01T23:00Z",
-            "2027-04-30T22:00Z/2027-05-01T22:00Z",
-        ],
-    ),
+    ("exdate_is_a_date", &["2027-01-05T01:00Z/2027-01-05T03:00Z", "2027-01-07T01:00Z/2027-01-07T03:00Z"]),
+    ("instance_cancelled", &["2027-02-28T23:00Z/2027-03-01T23:00Z", "2027-04-30T22:00Z/2027-05-01T22:00Z"]),
     (
         "instance_moved",
         &[
@@ -115,13 +103,7 @@ const FIXTURE_CASES: &[(&str, &[&str])] = &[
     ("unknown_properties", &["2027-09-12T22:00Z/2027-09-14T22:00Z"]),
     ("until_before_start", &["2027-05-16T22:00Z/2027-05-17T22:00Z"]),
     ("windows_zone", &["2027-07-01T09:00Z/2027-07-01T21:00Z"]),
-    (
-        "zone_defined_in_the_file",
-        &[
-            "2027-03-14T02:30Z/2027-03-14T03:00Z",
-            "2027-03-28T01:30Z/2027-03-28T02:00Z",
-        ],
-    ),
+    ("zone_defined_in_the_file", &["2027-03-14T02:30Z/2027-03-14T03:00Z", "2027-03-28T01:30Z/2027-03-28T02:00Z"]),
     ("zone_with_prefix", &["2027-01-31T22:00Z/2027-02-01T06:00Z"]),
 ];
 
@@ -145,9 +127,7 @@ fn periods_of_an_event_are_closed() {
     let periods = "RDATE;VALUE=PERIOD:20270105T100000Z/20270105T120000Z,20270106T100000Z/PT30M,20270107T100000Z/PT1H\n\
                    RDATE;VALUE=PERIOD;TZID=Asia/Tokyo:20270108T100000/20270108T110000";
     assert_eq!(
-        closed_times_for_event(&format!(
-            "DTSTART:20270104T090000Z\nDURATION:PT1H\nEXDATE:20270107T100000Z\n{periods}"
-        )),
+        closed_times_for_event(&format!("DTSTART:20270104T090000Z\nDURATION:PT1H\nEXDATE:20270107T100000Z\n{periods}")),
         [
             "2027-01-04T09:00Z/2027-01-04T10:00Z",
             "2027-01-05T10:00Z/2027-01-05T12:00Z",
@@ -157,10 +137,7 @@ fn periods_of_an_event_are_closed() {
     );
     assert_eq!(
         closed_times_for_event("DTSTART:20270104\nRDATE;VALUE=PERIOD:20270106T100000/PT1H"),
-        [
-            "2027-01-03T23:00Z/2027-01-04T23:00Z",
-            "2027-01-06T09:00Z/2027-01-06T10:00Z"
-        ]
+        ["2027-01-03T23:00Z/2027-01-04T23:00Z", "2027-01-06T09:00Z/2027-01-06T10:00Z"]
     );
 }
 
@@ -197,19 +174,13 @@ fn a_file_can_name_the_zone_of_its_days() {
     // The only zone that a file defines is that of its days too.
     let day = "BEGIN:VEVENT\nDTSTART:20270111\nEND:VEVENT\nEND:VCALENDAR\n";
     for (zone, expected) in [
-        (
-            "BEGIN:VTIMEZONE\nTZID:W. Europe Standard Time\nEND:VTIMEZONE\n",
-            "Europe/Berlin",
-        ),
+        ("BEGIN:VTIMEZONE\nTZID:W. Europe Standard Time\nEND:VTIMEZONE\n", "Europe/Berlin"),
         ("BEGIN:VTIMEZONE\nTZID:Plant 7\nEND:VTIMEZONE\n", "UTC"),
         ("", "UTC"),
     ] {
         let text = format!("BEGIN:VCALENDAR\n{zone}{day}");
         let events = read_with(text.as_bytes(), |options| options.zone = None).expect("reads");
-        assert_eq!(
-            (events.zone.as_str(), events.assumes_utc),
-            (expected, expected == "UTC")
-        );
+        assert_eq!((events.zone.as_str(), events.assumes_utc), (expected, expected == "UTC"));
     }
 }
 
@@ -236,15 +207,9 @@ fn whole_days_are_stored_as_days() {
         ("DTSTART;VALUE=DATE:20270301\nDURATION:P1W", 7),
         ("DTSTART;VALUE=DATE:20270301\nDURATION:PT24H", 1),
         ("DTSTART;VALUE=DATE:20260801\nRRULE:FREQ=YEARLY", 3),
-        (
-            "DTSTART;VALUE=DATE:20270101\nRRULE:FREQ=DAILY;UNTIL=20270104\nEXDATE;VALUE=DATE:20270102,20270103",
-            2,
-        ),
+        ("DTSTART;VALUE=DATE:20270101\nRRULE:FREQ=DAILY;UNTIL=20270104\nEXDATE;VALUE=DATE:20270102,20270103", 2),
         // Times of a series of days are those days, whatever their zone is.
-        (
-            "DTSTART;VALUE=DATE:20270101\nRRULE:FREQ=DAILY;UNTIL=20270104T230000Z\nEXDATE:20270102T000000Z",
-            3,
-        ),
+        ("DTSTART;VALUE=DATE:20270101\nRRULE:FREQ=DAILY;UNTIL=20270104T230000Z\nEXDATE:20270102T000000Z", 3),
         // A number of both ends, and none.
         ("DTSTART:20270101\nRRULE:FREQ=DAILY;COUNT=9;UNTIL=20270103", 3),
         ("DTSTART:20281229\nRRULE:FREQ=DAILY;COUNT=-1", 3),
@@ -266,15 +231,9 @@ fn whole_days_are_stored_as_days() {
 #[test]
 fn event_times_use_the_zone_of_the_event() {
     for (lines, expected) in [
-        (
-            "DTSTART:20270101T090000Z\nDTEND:20270101T100000Z",
-            &["2027-01-01T09:00Z/2027-01-01T10:00Z"][..],
-        ),
+        ("DTSTART:20270101T090000Z\nDTEND:20270101T100000Z", &["2027-01-01T09:00Z/2027-01-01T10:00Z"][..]),
         // Without a zone, in that of the calendar.
-        (
-            "DTSTART:20270101T090000\nDTEND:20270101T100000",
-            &["2027-01-01T08:00Z/2027-01-01T09:00Z"],
-        ),
+        ("DTSTART:20270101T090000\nDTEND:20270101T100000", &["2027-01-01T08:00Z/2027-01-01T09:00Z"]),
         (
             "DTSTART;TZID=\"Europe/London\":20270701T090000\nDTEND:20270701T090000Z",
             &["2027-07-01T08:00Z/2027-07-01T09:00Z"],
@@ -285,22 +244,13 @@ fn event_times_use_the_zone_of_the_event() {
             &["2027-07-01T00:00Z/2027-07-01T01:30Z"],
         ),
         // A day of the local clock, in the night in which it changes.
-        (
-            "DTSTART:20270327T120000\nDURATION:P1D",
-            &["2027-03-27T11:00Z/2027-03-28T10:00Z"],
-        ),
+        ("DTSTART:20270327T120000\nDURATION:P1D", &["2027-03-27T11:00Z/2027-03-28T10:00Z"]),
         // 24 hours in the same night.
-        (
-            "DTSTART:20270327T120000\nDURATION:PT24H",
-            &["2027-03-27T11:00Z/2027-03-28T11:00Z"],
-        ),
+        ("DTSTART:20270327T120000\nDURATION:PT24H", &["2027-03-27T11:00Z/2027-03-28T11:00Z"]),
         // A night ends at the same local time each week.
         (
             "DTSTART:20270327T220000\nDTEND:20270328T060000\nRRULE:FREQ=WEEKLY;COUNT=2",
-            &[
-                "2027-03-27T21:00Z/2027-03-28T04:00Z",
-                "2027-04-03T20:00Z/2027-04-04T04:00Z",
-            ],
+            &["2027-03-27T21:00Z/2027-03-28T04:00Z", "2027-04-03T20:00Z/2027-04-04T04:00Z"],
         ),
         // Exceptions without a zone are by the clock of the event.
         (
@@ -341,11 +291,7 @@ fn include_and_exclude_filters_select_events_by_text() {
     let days = |only: &[&str], except: &[&str]| {
         let owned = |texts: &[&str]| -> Vec<String> { texts.iter().map(|text| (*text).to_owned()).collect() };
         let (only, except) = (owned(only), owned(except));
-        let options = Options {
-            only: &only,
-            except: &except,
-            ..default_options()
-        };
+        let options = Options { only: &only, except: &except, ..default_options() };
         calendar::read(text.as_bytes(), &options).map(|events| closed_times(&events).len())
     };
     assert_eq!(days(&[], &[]), Ok(3));
@@ -366,10 +312,7 @@ fn events_as_open_times_close_all_other_time() {
         (options.from, options.until) = (timestamp("2027-01-01T00:00:00Z"), timestamp("2027-02-01T00:00:00Z"));
     })
     .expect("reads");
-    let noon = Interval {
-        from: timestamp("2027-01-20T12:00:00Z"),
-        to: timestamp("2027-01-21T12:00:00Z"),
-    };
+    let noon = Interval { from: timestamp("2027-01-20T12:00:00Z"), to: timestamp("2027-01-21T12:00:00Z") };
     assert_eq!(
         closed_times_with(&events, EventEffect::Open, &[noon]),
         [
@@ -380,10 +323,7 @@ fn events_as_open_times_close_all_other_time() {
         ]
     );
     // Half of a closed day.
-    assert_eq!(
-        closed_times_with(&events, EventEffect::Close, &[noon])[2..],
-        ["2027-01-20T00:00Z/2027-01-20T12:00Z"]
-    );
+    assert_eq!(closed_times_with(&events, EventEffect::Close, &[noon])[2..], ["2027-01-20T00:00Z/2027-01-20T12:00Z"]);
 }
 
 #[test]
@@ -394,60 +334,31 @@ fn invalid_events_are_skipped_and_reported() {
         ("DTSTART;VALUE=DATE:20270230", 6, &["DTSTART", "20270230", "20270101"]),
         ("DTSTART:20270101T250000Z\nDURATION:PT1H", 6, &["T250000Z"]),
         ("DTSTART;20270101", 6, &["DTSTART;20270101", "NAME:VALUE"]),
-        (
-            "DTSTART;TZID=Plant 7:20270101T090000\nDURATION:PT1H",
-            6,
-            &["\"Plant 7\"", "Europe/Zurich"],
-        ),
+        ("DTSTART;TZID=Plant 7:20270101T090000\nDURATION:PT1H", 6, &["\"Plant 7\"", "Europe/Zurich"]),
         ("DTSTART:20270101T090000Z", 6, &["no DTEND or DURATION"]),
         ("DTSTART:20270101T090000Z\nDURATION:1h", 7, &["1h", "PT2H30M"]),
         ("DTSTART:20270101T090000Z\nDURATION:-PT1H", 7, &["-PT1H"]),
-        (
-            "DTSTART:20270101T090000Z\nDTEND:20270101T080000Z",
-            7,
-            &["DTEND ends the event before it begins"],
-        ),
+        ("DTSTART:20270101T090000Z\nDTEND:20270101T080000Z", 7, &["DTEND ends the event before it begins"]),
         ("DTSTART:20270102\nDTEND:20270101", 7, &["before it begins"]),
         ("DTSTART:20270101\nDURATION:PT1H", 7, &["P1D"]),
         ("DTSTART:20270101\nDTSTART:20270102", 7, &["twice", "line 6"]),
-        (
-            "DTSTART:20270101\nRRULE:FREQ=OFTEN",
-            7,
-            &["RRULE FREQ \"OFTEN\"", "DAILY"],
-        ),
-        (
-            "DTSTART:20270101\nRRULE:FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30",
-            7,
-            &["never occurs"],
-        ),
+        ("DTSTART:20270101\nRRULE:FREQ=OFTEN", 7, &["RRULE FREQ \"OFTEN\"", "DAILY"]),
+        ("DTSTART:20270101\nRRULE:FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30", 7, &["never occurs"]),
         ("DTSTART:20270101\nEXRULE:FREQ=DAILY", 7, &["EXRULE", "EXDATE"]),
         ("DTSTART:20270101\nEXDATE:tomorrow", 7, &["EXDATE", "tomorrow"]),
-        (
-            "DTSTART:20270101\nRECURRENCE-ID;RANGE=THISANDPRIOR:20270102",
-            7,
-            &["RANGE"],
-        ),
+        ("DTSTART:20270101\nRECURRENCE-ID;RANGE=THISANDPRIOR:20270102", 7, &["RANGE"]),
     ] {
-        let text = format!(
-            "BEGIN:VCALENDAR\n{good}{}",
-            &single_event_calendar(&format!("{lines}\nSUMMARY:Lunch"))[16..]
-        );
+        let text =
+            format!("BEGIN:VCALENDAR\n{good}{}", &single_event_calendar(&format!("{lines}\nSUMMARY:Lunch"))[16..]);
         let events = read(&text).unwrap_or_else(|problem| panic!("{lines}: {problem}"));
         let said: Vec<String> = events.left_out.iter().map(ToString::to_string).collect();
         assert_eq!(said.len(), 1, "{lines}: {said:?}");
-        assert!(
-            said[0].starts_with(&format!("line {line} (Lunch): ")),
-            "{lines}: {said:?}"
-        );
+        assert!(said[0].starts_with(&format!("line {line} (Lunch): ")), "{lines}: {said:?}");
         for part in parts {
             assert!(said[0].contains(part), "{lines}: {said:?} lacks {part:?}");
         }
         // The other event counts.
-        assert_eq!(
-            closed_times(&events),
-            ["2026-12-31T23:00Z/2027-01-01T23:00Z"],
-            "{lines}"
-        );
+        assert_eq!(closed_times(&events), ["2026-12-31T23:00Z/2027-01-01T23:00Z"], "{lines}");
         // Alone, it must not replace a calendar by an empty one.
         if !lines.contains("RANGE") {
             let problem = read(&single_event_calendar(lines)).expect_err(lines);
@@ -462,10 +373,7 @@ fn non_calendar_files_are_refused() {
         ("", &["line 1", "empty", "BEGIN:VCALENDAR"][..]),
         ("<html>login</html>", &["line 1", "<html>", "BEGIN:VCALENDAR"]),
         ("\nBEGIN:VCARD\nEND:VCARD", &["line 2", "BEGIN:VCARD"]),
-        (
-            "BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20270101\nEND:VEVENT\n",
-            &["line 1", "VCALENDAR", "cut off"],
-        ),
+        ("BEGIN:VCALENDAR\nBEGIN:VEVENT\nDTSTART:20270101\nEND:VEVENT\n", &["line 1", "VCALENDAR", "cut off"]),
     ] {
         let problem = read(text).expect_err(text);
         for part in parts {
@@ -498,13 +406,9 @@ fn hostile_files_are_refused_within_limits() {
     }
     // Every other day closes too much for one calendar.
     let every_other = single_event_calendar("DTSTART:20270101\nRRULE:FREQ=DAILY;INTERVAL=2");
-    let events = read_with(every_other.as_bytes(), |options| {
-        options.until = timestamp("2060-01-01T00:00:00Z")
-    })
-    .expect("reads");
-    let problem = events
-        .to_calendar(EventEffect::Close, &[], &BundledZones)
-        .expect_err("too much");
+    let events =
+        read_with(every_other.as_bytes(), |options| options.until = timestamp("2060-01-01T00:00:00Z")).expect("reads");
+    let problem = events.to_calendar(EventEffect::Close, &[], &BundledZones).expect_err("too much");
     assert!(problem.contains("at most 2000"), "{problem}");
 }
 
@@ -522,11 +426,7 @@ fn closed_times_of_test_calendars_match_other_libraries() {
         let instant = |value: &serde_json::Value| timestamp(value.as_str().expect("an instant"));
         let (from, to) = (instant(&case["from"]), instant(&case["to"]));
         let bytes = std::fs::read(&path).expect("readable");
-        let options = Options {
-            zone: case["zone"].as_str(),
-            until: instant(&case["until"]),
-            ..default_options()
-        };
+        let options = Options { zone: case["zone"].as_str(), until: instant(&case["until"]), ..default_options() };
         let events = calendar::read(&bytes, &options);
         let found = events.map(|events| {
             let found = closed_intervals(&events, EventEffect::Close, &[]).into_iter();

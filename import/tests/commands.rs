@@ -7,11 +7,7 @@ use std::process::Command;
 mod zones;
 
 fn file(path: &str, text: &str) -> File {
-    File {
-        path: path.to_owned(),
-        text: text.to_owned(),
-        ..File::default()
-    }
+    File { path: path.to_owned(), text: text.to_owned(), ..File::default() }
 }
 
 fn import(read: impl FnOnce(&Context<'_>) -> Vec<Job>) -> Vec<Job> {
@@ -29,11 +25,7 @@ fn run_job_command(jobs: &[Job]) -> Option<String> {
         panic!("{action:?} is no command");
     };
     let mut process = Command::new(&command.argv[0]);
-    process
-        .args(&command.argv[1..])
-        .env("LATE", "x *")
-        .env("HOME", "/usr")
-        .envs(&command.env);
+    process.args(&command.argv[1..]).env("LATE", "x *").env("HOME", "/usr").envs(&command.env);
     let output = process.output().expect("it starts");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     output.status.success().then_some(text)
@@ -49,33 +41,19 @@ fn run_service_command_in(folder: &str, lines: &str) -> Option<String> {
         file(&format!("{folder}/a.timer"), "[Timer]\nOnCalendar=daily\n"),
         file(&format!("{folder}/a.service"), &service),
     ];
-    run_job_command(&import(|context| {
-        import_systemd(&files, context).expect("a known place")
-    }))
+    run_job_command(&import(|context| import_systemd(&files, context).expect("a known place")))
 }
 
 #[test]
 fn variables_of_a_service_are_replaced_once() {
     for (command, expected) in [
-        (
-            "/bin/sh -c 'for d in old tmp; do printf [/srv/$d]; done'",
-            "[/srv/old][/srv/tmp]",
-        ),
-        (
-            "/bin/sh -c 'd=in; printf %%s $(echo $d) `echo $1` ${d:-no}' sh 1",
-            "in1in",
-        ),
+        ("/bin/sh -c 'for d in old tmp; do printf [/srv/$d]; done'", "[/srv/old][/srv/tmp]"),
+        ("/bin/sh -c 'd=in; printf %%s $(echo $d) `echo $1` ${d:-no}' sh 1", "in1in"),
         ("/bin/sh -c 'd=in; printf %%s $$d$${d}-${d}-'", "inin--"),
-        (
-            "printf [%%s] $TWO ${TWO} a${ONE}b a$ONE",
-            "[a b][c]['a b' c][a1b][a$ONE]",
-        ),
+        ("printf [%%s] $TWO ${TWO} a${ONE}b a$ONE", "[a b][c]['a b' c][a1b][a$ONE]"),
         ("printf [%%s] $LATE ${LATE} a${LATE}'$d'", "[x][*][x *][ax *$d]"),
         ("printf [%%s] $NONE ${NONE} $ONE/x ${ONE", "[][${ONE]"),
-        (
-            r#"printf [%%s] "it's" "" * ~ a\\b '$$(id)'"#,
-            r"[it's][][*][~][a\b][$(id)]",
-        ),
+        (r#"printf [%%s] "it's" "" * ~ a\\b '$$(id)'"#, r"[it's][][*][~][a\b][$(id)]"),
         (":printf [%%s] $ONE ${ONE} $$", "[$ONE][${ONE}][$$]"),
         (r"echo -n a\\nb", r"a\nb"),
     ] {
@@ -121,14 +99,8 @@ fn home_of_a_user_is_filled_in_when_the_command_starts() {
 #[test]
 fn dkron_command_splitting_respects_quotes() {
     for (command, expected) in [
-        (
-            r#"printf [%s] --subject "Daily report""#,
-            Some("[--subject][Daily report]"),
-        ),
-        (
-            r#"printf [%s] 'a\b;' a\ b "\"" $LATE"#,
-            Some(r#"[a\b;][a b]["][$LATE]"#),
-        ),
+        (r#"printf [%s] --subject "Daily report""#, Some("[--subject][Daily report]")),
+        (r#"printf [%s] 'a\b;' a\ b "\"" $LATE"#, Some(r#"[a\b;][a b]["][$LATE]"#)),
         ("printf [%s] a > b", None),
         ("printf [%s] 'a", None),
     ] {

@@ -5,19 +5,11 @@ use sched_import::{Comparison, Context, Dialect, File, Job, LogComparer, import_
 mod zones;
 
 fn context() -> Context<'static> {
-    Context {
-        zones: &zones::BundledZones,
-        zone: "UTC",
-        now: "2026-12-20T00:00:00Z".parse().expect("an instant"),
-    }
+    Context { zones: &zones::BundledZones, zone: "UTC", now: "2026-12-20T00:00:00Z".parse().expect("an instant") }
 }
 
 fn file(path: &str, text: &str) -> File {
-    File {
-        path: path.to_owned(),
-        text: text.to_owned(),
-        ..File::default()
-    }
+    File { path: path.to_owned(), text: text.to_owned(), ..File::default() }
 }
 
 fn cron_jobs(crontab: &str) -> Vec<Job> {
@@ -26,10 +18,8 @@ fn cron_jobs(crontab: &str) -> Vec<Job> {
 
 fn timer_jobs(settings: &str) -> Vec<Job> {
     let service = "[Unit]\nDescription=Clean up\n[Service]\nExecStart=/bin/true\n";
-    let files = [
-        file("systemd/system/a.timer", &format!("[Timer]\n{settings}\n")),
-        file("systemd/system/a.service", service),
-    ];
+    let files =
+        [file("systemd/system/a.timer", &format!("[Timer]\n{settings}\n")), file("systemd/system/a.service", service)];
     import_systemd(&files, &context()).expect("a known place")
 }
 
@@ -45,9 +35,7 @@ fn compare(jobs: &[Job], log: &str) -> Result<Comparison, String> {
 /// Returns the same, missed and extra starts of all jobs.
 fn counts(comparison: &Comparison) -> (usize, usize, usize) {
     let jobs = comparison.jobs.iter();
-    jobs.fold((0, 0, 0), |sum, job| {
-        (sum.0 + job.same, sum.1 + job.missed, sum.2 + job.extra)
-    })
+    jobs.fold((0, 0, 0), |sum, job| (sum.0 + job.same, sum.1 + job.missed, sum.2 + job.extra))
 }
 
 #[test]
@@ -89,11 +77,7 @@ fn late_start_of_a_timer_counts_if_its_settings_allow_the_delay() {
         &["Starting Clean up...", "Finished Clean up."],
     ] {
         let mut log = vec!["2026-12-01T05:00:00+0000 web1 a: first".to_owned()];
-        log.extend(
-            lines
-                .iter()
-                .map(|line| format!("2026-12-01T06:30:00+0000 web1 systemd[1]: {line}")),
-        );
+        log.extend(lines.iter().map(|line| format!("2026-12-01T06:30:00+0000 web1 systemd[1]: {line}")));
         log.push("2026-12-01T12:00:00+0000 web1 a: last".to_owned());
         for (setting, expected) in [
             ("", (0, 1, 1)),
@@ -110,11 +94,7 @@ fn late_start_of_a_timer_counts_if_its_settings_allow_the_delay() {
 
 #[test]
 fn unknown_service_is_reported_only_if_it_has_a_timer() {
-    let lines = [
-        "Started b.timer - B.",
-        "Starting b.service...",
-        "Starting ssh.service...",
-    ];
+    let lines = ["Started b.timer - B.", "Starting b.service...", "Starting ssh.service..."];
     let log = lines.map(|line| format!("Dec  1 00:00:01 web1 systemd[1]: {line}\n"));
     let found = compare(&timer_jobs("OnCalendar=06:00"), &log.concat()).expect("a log");
     assert_eq!(Vec::from_iter(found.not_imported), [("b.service".to_owned(), 1)]);
@@ -124,30 +104,16 @@ fn unknown_service_is_reported_only_if_it_has_a_timer() {
 fn log_of_several_hosts_counts_only_for_the_wanted_one() {
     let jobs = cron_jobs("0 * * * * ann sync\n");
     let log = |hosts: &[&str]| {
-        let lines = |hour| {
-            hosts
-                .iter()
-                .map(move |host| format!("Dec  1 0{hour}:00:01 {host} CRON[1]: (ann) CMD (sync)\n"))
-        };
+        let lines =
+            |hour| hosts.iter().map(move |host| format!("Dec  1 0{hour}:00:01 {host} CRON[1]: (ann) CMD (sync)\n"));
         (0..3).flat_map(lines).collect::<String>()
     };
-    for (hosts, left_out) in [
-        (&["db"][..], 0),
-        (&["web1", "db"], 3),
-        (&["db", "web10", "web1.example.org"], 6),
-    ] {
+    for (hosts, left_out) in [(&["db"][..], 0), (&["web1", "db"], 3), (&["db", "web10", "web1.example.org"], 6)] {
         let found = compare(&jobs, &log(hosts)).expect("a log");
-        assert_eq!(
-            (counts(&found), found.lines_of_other_hosts),
-            ((3, 0, 0), left_out),
-            "{hosts:?}"
-        );
+        assert_eq!((counts(&found), found.lines_of_other_hosts), ((3, 0, 0), left_out), "{hosts:?}");
     }
     let problem = compare(&jobs, &log(&["db", "web2"])).expect_err("no host");
-    assert!(
-        problem.contains(r#""db" and "web2""#) && problem.contains("--require host="),
-        "{problem}"
-    );
+    assert!(problem.contains(r#""db" and "web2""#) && problem.contains("--require host="), "{problem}");
 }
 
 #[test]
@@ -157,10 +123,7 @@ fn journal_entry_of_another_host_is_no_boot() {
         format!(r#"{{"__REALTIME_TIMESTAMP":"{micros}","_HOSTNAME":"{host}","_BOOT_ID":"{host}"}}"#)
     });
     let found = compare(&cron_jobs("0 * * * * ann sync\n"), &entries.join("\n")).expect("a log");
-    assert_eq!(
-        (counts(&found), found.reboots, found.lines_of_other_hosts),
-        ((0, 1, 0), 0, 1)
-    );
+    assert_eq!((counts(&found), found.reboots, found.lines_of_other_hosts), ((0, 1, 0), 0, 1));
 }
 
 #[test]
@@ -171,11 +134,8 @@ fn lines_outside_the_latest_month_are_left_out() {
     let found = compare(&jobs, &wild.concat()).expect("a log");
     assert_eq!((counts(&found), found.lines_outside_month), ((3, 0, 0), 2));
 
-    let long = ["07", "08"].map(|month| {
-        (1..=31)
-            .map(|day| line(&format!("2026-{month}-{day:02}")))
-            .collect::<String>()
-    });
+    let long =
+        ["07", "08"].map(|month| (1..=31).map(|day| line(&format!("2026-{month}-{day:02}"))).collect::<String>());
     let found = compare(&jobs, &long.concat()).expect("a log");
     assert_eq!((counts(&found), found.lines_outside_month), ((32, 0, 0), 30));
     assert_eq!(found.until, "2026-08-31T00:00:01.000Z");
@@ -192,10 +152,8 @@ fn text_without_times_is_refused() {
 fn fuzz_log() {
     let jobs = cron_jobs("0 0 1 1 * ann sync\n");
     let words = ["-- Boot ", "Feb 29 ", "CMD (", "systemd[1]: Starting ", "+0100", "\n"];
-    sched_fuzz::run("log", &[], &words, |input| {
-        match compare(&jobs, &String::from_utf8_lossy(input)) {
-            Ok(found) => format!("{} {}", found.reboots, found.not_imported.len()),
-            Err(problem) => problem,
-        }
+    sched_fuzz::run("log", &[], &words, |input| match compare(&jobs, &String::from_utf8_lossy(input)) {
+        Ok(found) => format!("{} {}", found.reboots, found.not_imported.len()),
+        Err(problem) => problem,
     });
 }

@@ -49,10 +49,7 @@ impl Row {
     fn expression(&self) -> String {
         match &self.text {
             serde_json::Value::Object(arguments) => {
-                let arguments: Vec<String> = arguments
-                    .iter()
-                    .map(|(name, value)| format!("{name}={value}"))
-                    .collect();
+                let arguments: Vec<String> = arguments.iter().map(|(name, value)| format!("{name}={value}")).collect();
                 format!("crontab({})", arguments.join(", "))
             }
             text => {
@@ -68,11 +65,7 @@ impl Row {
     /// Returns what is wrong with the import.
     fn check(&self) -> Result<(), String> {
         let (text, after) = (self.expression(), timestamp(&self.after));
-        let context = Context {
-            zones: &BundledZones,
-            zone: &self.zone,
-            now: after,
-        };
+        let context = Context { zones: &BundledZones, zone: &self.zone, now: after };
         let read = translate_expression(self.dialect(), &text, &context);
         let expected: Vec<Timestamp> = self.next.iter().map(|at| timestamp(at)).collect();
         let read = match read {
@@ -87,10 +80,7 @@ impl Row {
             runs.retain(|at| *at <= until);
             runs
         };
-        let (here, there) = (
-            within(read.next_runs_after_import(after, 6)),
-            within(read.next_runs_in_source(after, 6)),
-        );
+        let (here, there) = (within(read.next_runs_after_import(after, 6)), within(read.next_runs_in_source(after, 6)));
         if there != expected {
             return Err(format!("{} there {there:?}, expected {expected:?}", read.schedule));
         }
@@ -118,12 +108,7 @@ fn check_all(rows: impl Iterator<Item = Row>) {
             ));
         }
     }
-    assert!(
-        wrong.is_empty(),
-        "{} of {checked} are wrong:\n{}",
-        wrong.len(),
-        wrong.join("\n")
-    );
+    assert!(wrong.is_empty(), "{} of {checked} are wrong:\n{}", wrong.len(), wrong.join("\n"));
     assert!(checked > 0, "nothing was checked");
 }
 
@@ -135,11 +120,7 @@ fn parse_row(line: &str) -> Row {
     let (zone, after) = asked.split_once(' ').expect("a zone and an instant");
     // Seconds stand only where they are not zero.
     let complete = |at: &str| {
-        if at.len() == 17 {
-            at.replace('Z', ":00Z")
-        } else {
-            at.to_owned()
-        }
+        if at.len() == 17 { at.replace('Z', ":00Z") } else { at.to_owned() }
     };
     let next: Vec<String> = match answer {
         "refused" | "never" => Vec::new(),

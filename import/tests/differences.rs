@@ -9,11 +9,7 @@ const TIMER: &str = "[Timer]\nOnCalendar=daily\n";
 const SERVICE: &str = "[Service]\nExecStart=/bin/a\n";
 
 fn import_at(now: &str, files: &[(&str, &str)]) -> Vec<Job> {
-    let context = Context {
-        zones: &zones::BundledZones,
-        zone: "UTC",
-        now: now.parse().expect("an instant"),
-    };
+    let context = Context { zones: &zones::BundledZones, zone: "UTC", now: now.parse().expect("an instant") };
     let file = |(path, text): &(&str, &str)| File {
         path: (*path).to_owned(),
         text: (*text).to_owned(),
@@ -66,24 +62,11 @@ fn unknown_parts_of_units_are_reported() {
         ("u/a-b.service.wants/L9.mount", ""),
         ("u/timers.target.wants/a-b.timer", ""),
     ];
-    assert_reported(
-        &files,
-        "K1 K2 K3 K4 OnBootSec K5 K6 K7 K8 K9 L1 L2 L3 L4 L5 L6 L7 L8 L9",
-    );
-    for (line, word) in [
-        ("|a", "\"|a\""),
-        ("^/bin/a", "^/bin/a"),
-        ("+!a", "+!a"),
-        ("a %Z", "%Z"),
-        ("cronic a", "cronic"),
-    ] {
-        assert_reported(
-            &[
-                ("a.timer", TIMER),
-                ("a.service", &format!("[Service]\nExecStart={line}")),
-            ],
-            word,
-        );
+    assert_reported(&files, "K1 K2 K3 K4 OnBootSec K5 K6 K7 K8 K9 L1 L2 L3 L4 L5 L6 L7 L8 L9");
+    for (line, word) in
+        [("|a", "\"|a\""), ("^/bin/a", "^/bin/a"), ("+!a", "+!a"), ("a %Z", "%Z"), ("cronic a", "cronic")]
+    {
+        assert_reported(&[("a.timer", TIMER), ("a.service", &format!("[Service]\nExecStart={line}"))], word);
     }
     let plain = import(&[("a.timer", TIMER), ("a.service", SERVICE)]);
     assert_eq!((&plain[0].differences, &plain[0].left_out), (&Vec::new(), &Vec::new()));
@@ -111,10 +94,7 @@ fn name_of_a_dynamic_user_is_reported() {
 
 #[test]
 fn plan_shows_a_program_that_is_not_a_shell() {
-    let jobs = import(&[
-        ("a.timer", TIMER),
-        ("a.service", "[Service]\nExecStart=/bin/wc -c /a\n"),
-    ]);
+    let jobs = import(&[("a.timer", TIMER), ("a.service", "[Service]\nExecStart=/bin/wc -c /a\n")]);
     assert_eq!(jobs[0].action_words, "as root: /bin/wc -c /a");
 }
 
@@ -221,15 +201,9 @@ fn user_of_a_unit_comes_from_the_outermost_home() {
 fn cron_jobs_that_behave_differently_are_reported() {
     for (text, words) in [
         ("@daily root test ! -d /run/systemd/system && a", "systemd fails"),
-        (
-            "@daily root test -x /usr/sbin/anacron || run-parts /etc/cron.daily",
-            "anacrontab timers",
-        ),
+        ("@daily root test -x /usr/sbin/anacron || run-parts /etc/cron.daily", "anacrontab timers"),
         ("@daily root nice /usr/bin/cronic a", "cronic"),
-        (
-            "@daily root for i in a; do if b; then c=$(cronic $i); fi; done",
-            "cronic",
-        ),
+        ("@daily root for i in a; do if b; then c=$(cronic $i); fi; done", "cronic"),
         ("@daily root echo `\\cronic a`", "cronic"),
         ("@daily root ${WRAPPER:-cronic} a", "cronic"),
         ("@daily root cronic>log a", "cronic"),
@@ -247,10 +221,7 @@ fn cron_jobs_that_behave_differently_are_reported() {
 
 #[test]
 fn anacrontab_becomes_tasks_that_catch_up() {
-    let jobs = import(&[(
-        "etc/anacrontab",
-        "A=1\n1 5 day a\n@monthly 45 month \\\n b\n3\t0 some c\n",
-    )]);
+    let jobs = import(&[("etc/anacrontab", "A=1\n1 5 day a\n@monthly 45 month \\\n b\n3\t0 some c\n")]);
     let describe = |job: &Job| format!("{} {} {}", job.name, job.here[0], job.action_words);
     let expected = [
         "anacrontab-day 2027-03-28T07:35:00.000Z as root: a",
@@ -258,10 +229,7 @@ fn anacrontab_becomes_tasks_that_catch_up() {
         "anacrontab-some 2027-03-30T07:30:00.000Z as root: c",
     ];
     assert_eq!(jobs.iter().map(describe).collect::<Vec<_>>(), expected);
-    assert_eq!(
-        jobs[0].task.as_ref().and_then(|task| task.policy.get("missed")),
-        Some("latest")
-    );
+    assert_eq!(jobs[0].task.as_ref().and_then(|task| task.policy.get("missed")), Some("latest"));
 }
 
 const DKRON: &str = r#"[{"name": "a", "schedule": "@every 24h", "K1": false, "concurrency": "K2", "starts_at": "2040-01-01T00:00:00Z",
@@ -287,10 +255,7 @@ fn unknown_fields_of_other_schedulers_are_reported() {
 fn dkron_user_input_start_and_macros_are_carried_over() {
     let jobs = import(&[("a.json", DKRON)]);
     let action = command(&jobs[0]);
-    assert_eq!(
-        (action.user.as_deref(), &action.stdin[..]),
-        (Some("backup"), &b"hello"[..])
-    );
+    assert_eq!((action.user.as_deref(), &action.stdin[..]), (Some("backup"), &b"hello"[..]));
     let first_runs: Vec<String> = jobs.iter().map(|job| job.here[0].to_string()).collect();
     assert_eq!(first_runs, ["2040-01-01T00:00:00.000Z", "2027-03-28T00:00:00.000Z"]);
 }
@@ -299,12 +264,9 @@ fn dkron_user_input_start_and_macros_are_carried_over() {
 fn tasks_do_not_depend_on_the_time_of_the_import() {
     let with_status = |at: &str| format!("{CRON_JOB}status: {{lastScheduleTime: '{at}'}}");
     let (early, late) = (with_status("2027-01-01T00:10:00Z"), with_status("2027-02-03T04:10:00Z"));
-    for (path, first, second) in [
-        ("a.json", DKRON, DKRON),
-        ("a.xml", QUARTZ, QUARTZ),
-        ("a.yaml", CRON_JOB, CRON_JOB),
-        ("a.yaml", &early, &late),
-    ] {
+    for (path, first, second) in
+        [("a.json", DKRON, DKRON), ("a.xml", QUARTZ, QUARTZ), ("a.yaml", CRON_JOB, CRON_JOB), ("a.yaml", &early, &late)]
+    {
         let task = import(&[(path, first)]).remove(0).task;
         let later = import_at("2027-05-06T07:08:09Z", &[(path, second)]).remove(0).task;
         assert!(task.is_some() && task == later, "{task:?}\n{later:?}");
@@ -320,11 +282,8 @@ fn different_jobs_with_the_same_name_get_no_task() {
 
 #[test]
 fn refused_crontab_has_no_task_and_a_bom_is_reported() {
-    let context = Context {
-        zones: &zones::BundledZones,
-        zone: "UTC",
-        now: "2027-03-27T12:00:00Z".parse().expect("an instant"),
-    };
+    let context =
+        Context { zones: &zones::BundledZones, zone: "UTC", now: "2027-03-27T12:00:00Z".parse().expect("an instant") };
     for (refusal, word) in [(Some("its mode"), "its mode"), (None, "byte order mark")] {
         let file = File {
             path: "/etc/crontab".to_owned(),
@@ -333,14 +292,9 @@ fn refused_crontab_has_no_task_and_a_bom_is_reported() {
             has_bom: true,
             ..File::default()
         };
-        let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context)
-            .expect("a known place")
-            .remove(0);
+        let job = sched_import::import_crontabs(&[file], Dialect::Debian, &context).expect("a known place").remove(0);
         assert_eq!(job.task.is_none(), refusal.is_some());
-        assert!(
-            [job.differences, job.left_out].concat().concat().contains(word),
-            "{word}"
-        );
+        assert!([job.differences, job.left_out].concat().concat().contains(word), "{word}");
     }
 }
 
@@ -362,10 +316,7 @@ fn service_whose_arguments_depend_on_a_left_out_setting_has_no_task() {
 
 #[test]
 fn timer_with_only_an_interval_is_reported_and_does_not_catch_up() {
-    let files = [
-        ("a.timer", "[Timer]\nOnUnitActiveSec=1h\nPersistent=true\n"),
-        ("a.service", SERVICE),
-    ];
+    let files = [("a.timer", "[Timer]\nOnUnitActiveSec=1h\nPersistent=true\n"), ("a.service", SERVICE)];
     assert_reported(&files, "itself Persistent");
     let task = import(&files).remove(0).task.expect("a task");
     assert_eq!(task.policy.get("missed"), Some("skip"));
@@ -379,10 +330,9 @@ fn task_that_a_node_would_refuse_is_renamed_or_not_imported() {
 
     let delayed = format!("{TIMER}RandomizedDelaySec=5000y\n");
     let unnamed = r#"[{"name":"","schedule":"@daily","executor":"shell","executor_config":{"command":"a"}}]"#;
-    for (files, field) in [
-        (&[("a.timer", delayed.as_str()), ("a.service", SERVICE)][..], "jitter"),
-        (&[("a.json", unnamed)], "name"),
-    ] {
+    for (files, field) in
+        [(&[("a.timer", delayed.as_str()), ("a.service", SERVICE)][..], "jitter"), (&[("a.json", unnamed)], "name")]
+    {
         assert_eq!(import(files)[0].task, None, "{field}");
         assert_reported(files, field);
     }

@@ -21,11 +21,7 @@ fn read_fixture_files(folder: &str) -> Vec<File> {
         let mut entries: Vec<PathBuf> = entries.map(|entry| entry.expect("an entry").path()).collect();
         entries.sort();
         for path in entries {
-            if path.is_dir() {
-                walk(&path, found)
-            } else {
-                found.push(path)
-            }
+            if path.is_dir() { walk(&path, found) } else { found.push(path) }
         }
     }
     let root = Path::new(DATA_DIR).join(folder);
@@ -57,12 +53,7 @@ fn format_plan(jobs: &[Job]) -> String {
         }
         let Some(task) = &job.task else { continue };
         let _ = writeln!(text, "  {} = {}", job.words, task.schedule);
-        let _ = writeln!(
-            text,
-            "  there {}\n  here  {}",
-            format_times(&job.there),
-            format_times(&job.here)
-        );
+        let _ = writeln!(text, "  there {}\n  here  {}", format_times(&job.there), format_times(&job.here));
         text.push_str(&format_task(task));
     }
     text
@@ -119,20 +110,13 @@ fn crontabs_become_tasks() {
     }
     let mut files = read_fixture_files("cronie");
     files[0].path = "/var/spool/cron/ann".to_owned();
-    check_golden(
-        "cronie",
-        &import_crontabs(&files, Dialect::Cronie, &context()).expect("a known place"),
-    );
+    check_golden("cronie", &import_crontabs(&files, Dialect::Cronie, &context()).expect("a known place"));
 }
 
 #[test]
 fn names_of_jobs_do_not_depend_on_other_lines() {
     let names = |lines: &[&str]| -> Vec<String> {
-        let file = File {
-            path: "cron.d/shop".to_owned(),
-            text: lines.join("\n"),
-            ..File::default()
-        };
+        let file = File { path: "cron.d/shop".to_owned(), text: lines.join("\n"), ..File::default() };
         let jobs = import_crontabs(&[file], Dialect::Debian, &context()).expect("a known place");
         jobs.into_iter().map(|job| job.name).collect()
     };
@@ -147,12 +131,7 @@ fn names_of_jobs_do_not_depend_on_other_lines() {
     assert_eq!(names(&lines), alone);
     assert_eq!(names(&["30 5 * * 1  root  php  app send-invoices"]), alone[..1]);
     // Lines with the same command share a task, unless they repeat each other.
-    let twins = [
-        "@reboot root php app send-invoices",
-        "0 9 * * * root php app send-invoices",
-        lines[0],
-        lines[0],
-    ];
+    let twins = ["@reboot root php app send-invoices", "0 9 * * * root php app send-invoices", lines[0], lines[0]];
     let name = alone[0].as_str();
     assert_eq!(names(&twins), [name, name, name, &format!("{name}-2")]);
 }
@@ -168,10 +147,7 @@ fn timers_become_tasks() {
 #[test]
 fn jobs_of_other_schedulers_become_tasks() {
     let context = context();
-    for (name, carrier) in [
-        ("kubernetes", CronJobAction::Job),
-        ("containers", CronJobAction::Container),
-    ] {
+    for (name, carrier) in [("kubernetes", CronJobAction::Job), ("containers", CronJobAction::Container)] {
         let jobs = import_kubernetes(&read_fixture_files("kubernetes"), carrier, &context);
         check_golden(name, &jobs.expect("readable"));
     }

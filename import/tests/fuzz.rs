@@ -19,29 +19,10 @@ fn context() -> Context<'static> {
 /// The first word names the system, the rest is an expression.
 #[test]
 fn fuzz_expression() {
-    let lines = include_str!("data/expressions.txt")
-        .lines()
-        .filter(|line| !line.starts_with('#'));
-    let seeds: Vec<Vec<u8>> = lines
-        .map(|line| line.split(" | ").take(2).collect::<Vec<_>>().join(" ").into_bytes())
-        .collect();
-    let words = [
-        "*",
-        "L",
-        "W",
-        "#",
-        "~",
-        "/",
-        "-",
-        "..",
-        "sun",
-        "@every 1s",
-        "CRON_TZ=",
-        "%2",
-        "+",
-        "?",
-        "2199",
-    ];
+    let lines = include_str!("data/expressions.txt").lines().filter(|line| !line.starts_with('#'));
+    let seeds: Vec<Vec<u8>> =
+        lines.map(|line| line.split(" | ").take(2).collect::<Vec<_>>().join(" ").into_bytes()).collect();
+    let words = ["*", "L", "W", "#", "~", "/", "-", "..", "sun", "@every 1s", "CRON_TZ=", "%2", "+", "?", "2199"];
     sched_fuzz::run("expression", &seeds, &words, |input| {
         let text = String::from_utf8_lossy(input);
         let (system, text) = text.split_once(' ').unwrap_or(("debian", &text));
@@ -88,12 +69,7 @@ fn fuzz_jobs() {
             ..File::default()
         }];
         let context = context();
-        let said = |jobs: Vec<Job>| {
-            jobs.iter()
-                .flat_map(|job| job.left_out.clone())
-                .collect::<Vec<_>>()
-                .join("; ")
-        };
+        let said = |jobs: Vec<Job>| jobs.iter().flat_map(|job| job.left_out.clone()).collect::<Vec<_>>().join("; ");
         match path.rsplit('.').next() {
             Some("timer" | "service") => import_systemd(&files, &context).map_or_else(|error| error, said),
             Some("yaml") => import_kubernetes(&files, CronJobAction::Job, &context).map_or_else(|error| error, said),
@@ -151,9 +127,7 @@ fn fuzz_calendar() {
             Err(problem) => problem,
         };
         let reasons = events.left_out.iter().map(|left_out| left_out.reason.clone());
-        let outcomes = [said(EventEffect::Close), said(EventEffect::Open)]
-            .into_iter()
-            .chain(reasons);
+        let outcomes = [said(EventEffect::Close), said(EventEffect::Open)].into_iter().chain(reasons);
         outcomes.collect::<Vec<_>>().join("; ")
     });
 }

@@ -185,32 +185,21 @@ impl StateCopy {
                 StreamPosition::Head => (copy.head.clone(), StreamPosition::File { number: 0, offset: 0 }),
                 StreamPosition::File { number, offset } => match copy.reader.manifest().files.get(number) {
                     None => {
-                        let end = BackupEnd {
-                            bytes: sent,
-                            at_unix_ms: copy.at.as_millis(),
-                            node: copy.node,
-                        };
-                        let last = BackupChunk {
-                            data: Bytes::new(),
-                            end: Some(end),
-                        };
+                        let end = BackupEnd { bytes: sent, at_unix_ms: copy.at.as_millis(), node: copy.node };
+                        let last = BackupChunk { data: Bytes::new(), end: Some(end) };
                         return Ok(Some((last, (copy, pace, StreamPosition::End, sent))));
                     }
                     Some(file) => {
                         let (reader, name, size) = (copy.reader.clone(), file.name.clone(), file.size);
-                        let data = offload(move || reader.read(&name, offset, CHUNK_BYTES))
-                            .await?
-                            .map_err(backup_error)?;
+                        let data =
+                            offload(move || reader.read(&name, offset, CHUNK_BYTES)).await?.map_err(backup_error)?;
                         let offset = offset + data.len() as u64;
                         if data.is_empty() && offset < size {
                             return Err(backup_error("a file of the copy ends early"));
                         }
                         pace.wait(data.len()).await;
                         let next = if offset == size {
-                            StreamPosition::File {
-                                number: number + 1,
-                                offset: 0,
-                            }
+                            StreamPosition::File { number: number + 1, offset: 0 }
                         } else {
                             StreamPosition::File { number, offset }
                         };
@@ -243,11 +232,8 @@ async fn export_keys(shared: &SharedNodeState, call: &BackupRequest) -> Result<S
     }
     let (keys, passphrase) = (shared.keys.clone(), call.passphrase.clone());
     let stored = offload(move || {
-        let texts: Vec<(u32, String)> = keys
-            .all_cluster_keys()
-            .iter()
-            .map(|(epoch, key)| (*epoch, key.to_pem().to_string()))
-            .collect();
+        let texts: Vec<(u32, String)> =
+            keys.all_cluster_keys().iter().map(|(epoch, key)| (*epoch, key.to_pem().to_string())).collect();
         let texts = serde_json::to_vec(&texts).map_err(|e| e.to_string())?;
         if passphrase.is_empty() {
             return Ok(StoredKeys::Plain(texts));
@@ -255,7 +241,5 @@ async fn export_keys(shared: &SharedNodeState, call: &BackupRequest) -> Result<S
         let locked = EncryptedValue::new(&texts, &passphrase).map_err(|e| e.to_string())?;
         Ok::<_, String>(StoredKeys::Locked(locked))
     });
-    stored
-        .await?
-        .map_err(|problem| status::failure(FailureKind::Invalid, problem))
+    stored.await?.map_err(|problem| status::failure(FailureKind::Invalid, problem))
 }

@@ -69,9 +69,7 @@ async fn fetch(rules: &NamespaceRules, source: &CalendarSource) -> Result<Vec<u8
 
 /// Reads a file of this node.
 fn read_local_file(url: &Url) -> Result<Vec<u8>, String> {
-    let path = url
-        .to_file_path()
-        .map_err(|()| "the address names no file".to_owned())?;
+    let path = url.to_file_path().map_err(|()| "the address names no file".to_owned())?;
     let problem = |error: std::io::Error| format!("{}: {error}", path.display());
     // Reading a pipe could block forever.
     if !std::fs::metadata(&path).map_err(problem)?.is_file() {
@@ -133,10 +131,7 @@ fn parse_calendar(
     zones: &SystemZones,
     now: Timestamp,
 ) -> Result<FetchedCalendar, String> {
-    let (from, until) = (
-        rounded_time_range_bound(now, -RETENTION_MS),
-        rounded_time_range_bound(now, HORIZON_MS),
-    );
+    let (from, until) = (rounded_time_range_bound(now, -RETENTION_MS), rounded_time_range_bound(now, HORIZON_MS));
     let options = Options {
         zones,
         zone: Some(source.zone.as_str()).filter(|zone| !zone.is_empty()),
@@ -151,19 +146,12 @@ fn parse_calendar(
         return Err(format!("the file cannot be read completely: {first}"));
     }
     let open = parse_open_times(&source.open, &events.zone, zones)?;
-    let effect = if source.invert {
-        EventEffect::Open
-    } else {
-        EventEffect::Close
-    };
+    let effect = if source.invert { EventEffect::Open } else { EventEffect::Close };
     let spec = events.to_calendar(effect, &open, zones)?;
     let left_out = events.left_out.iter().take(SKIPPED_ENTRY_WARNINGS_MAX);
     let mut warnings: Vec<String> = left_out.map(|one| format!("left out: {one}")).collect();
     if events.left_out.len() > SKIPPED_ENTRY_WARNINGS_MAX {
-        warnings.push(format!(
-            "left out: {} more",
-            events.left_out.len() - SKIPPED_ENTRY_WARNINGS_MAX
-        ));
+        warnings.push(format!("left out: {} more", events.left_out.len() - SKIPPED_ENTRY_WARNINGS_MAX));
     }
     if events.assumes_utc {
         warnings.push("the file names no time zone, so days and local times are in UTC; tz sets another".to_owned());
@@ -171,11 +159,7 @@ fn parse_calendar(
     if spec.entry_count() == 0 {
         warnings.push(format!("the calendar closes no time from {from} to {until}"));
     }
-    let calendar = CalendarSpec {
-        description,
-        source: Some(Box::new(source)),
-        ..spec
-    };
+    let calendar = CalendarSpec { description, source: Some(Box::new(source)), ..spec };
     Ok(FetchedCalendar { calendar, warnings })
 }
 
@@ -192,10 +176,7 @@ mod tests {
     const NOW: Timestamp = Timestamp::from_millis(1_800_000_000_000);
 
     fn source(url: &str) -> CalendarSource {
-        CalendarSource {
-            url: url.to_owned(),
-            ..CalendarSource::default()
-        }
+        CalendarSource { url: url.to_owned(), ..CalendarSource::default() }
     }
 
     fn parse_text(file: &str, source: CalendarSource, now: Timestamp) -> Result<FetchedCalendar, String> {
@@ -214,29 +195,17 @@ mod tests {
         let calendars: Vec<CalendarSpec> = (0..60).map(at).collect();
         let changes = calendars.windows(2).filter(|pair| pair[0] != pair[1]).count();
         assert!((2..=4).contains(&changes), "{changes} changes in two months");
-        assert_eq!(
-            (calendars[0].zone.as_str(), &*calendars[0].description),
-            ("Europe/Zurich", "d")
-        );
+        assert_eq!((calendars[0].zone.as_str(), &*calendars[0].description), ("Europe/Zurich", "d"));
         assert!(calendars[0].days.len() > 90, "two years of Sundays");
     }
 
     #[test]
     fn skipped_entries_are_warnings_or_errors_in_strict_mode() {
         let reading = parse_text(WEEKLY, source("https://x"), NOW).unwrap();
-        assert!(
-            reading.warnings.len() == 1 && reading.warnings[0].contains("(Party)"),
-            "{reading:?}"
-        );
-        let strict = CalendarSource {
-            strict: true,
-            ..source("https://x")
-        };
+        assert!(reading.warnings.len() == 1 && reading.warnings[0].contains("(Party)"), "{reading:?}");
+        let strict = CalendarSource { strict: true, ..source("https://x") };
         let problem = parse_text(WEEKLY, strict, NOW).unwrap_err();
-        assert!(
-            problem.contains("completely") && problem.contains("(Party)"),
-            "{problem}"
-        );
+        assert!(problem.contains("completely") && problem.contains("(Party)"), "{problem}");
         // An empty calendar is valid, but may be a mistake.
         let empty = parse_text("BEGIN:VCALENDAR\nEND:VCALENDAR\n", source("https://x"), NOW).unwrap();
         assert!(empty.warnings[0].contains("closes no time"), "{empty:?}");
@@ -258,10 +227,7 @@ mod tests {
             let found = redirect_target(&Url::parse(from).unwrap(), &headers);
             assert_eq!(found.as_ref().map(Url::as_str), expected, "{from} {location}");
         }
-        assert_eq!(
-            redirect_target(&Url::parse("http://a").unwrap(), &HeaderMap::new()),
-            None
-        );
+        assert_eq!(redirect_target(&Url::parse("http://a").unwrap(), &HeaderMap::new()), None);
     }
 
     #[tokio::test]
@@ -269,10 +235,7 @@ mod tests {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("my holidays.ics");
         std::fs::write(&path, WEEKLY).unwrap();
-        let rules = NamespaceRules {
-            actions: AllowList::from_names(["sample"]),
-            ..NamespaceRules::default()
-        };
+        let rules = NamespaceRules { actions: AllowList::from_names(["sample"]), ..NamespaceRules::default() };
         let read = async |url: String| fetch(&rules, &source(&url)).await;
         let url = Url::from_file_path(&path).unwrap().to_string();
         assert_eq!(read(url).await, Ok(WEEKLY.as_bytes().to_vec()));

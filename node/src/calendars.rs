@@ -71,11 +71,6 @@ fn compile_calendar(
     }
     // The zone was known to the node that accepted the calendar. Days that are hours off are better than no holidays or no runs.
     tracing::error!(calendar = name, zone = %spec.zone, "unknown time zone of a calendar, using UTC");
-    let utc = CalendarSpec {
-        zone: "UTC".to_owned(),
-        ..spec
-    };
-    Ok(catch_panic(|| ClosedTimes::compile(&utc, zones))
-        .and_then(Result::ok)
-        .unwrap_or_default())
+    let utc = CalendarSpec { zone: "UTC".to_owned(), ..spec };
+    Ok(catch_panic(|| ClosedTimes::compile(&utc, zones)).and_then(Result::ok).unwrap_or_default())
 }

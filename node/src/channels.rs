@@ -35,11 +35,7 @@ pub(crate) struct Channels {
 impl Channels {
     /// Returns an empty cache. `connect` is described at [`ConnectFn`].
     pub(crate) fn new(connect: impl Fn(&str) -> Option<Channel> + Send + Sync + 'static) -> Self {
-        Self {
-            connect: Box::new(connect),
-            kept: Mutex::default(),
-            polls: AtomicUsize::new(0),
-        }
+        Self { connect: Box::new(connect), kept: Mutex::default(), polls: AtomicUsize::new(0) }
     }
 
     /// Returns the connection to an address, or `None` if the address is invalid.

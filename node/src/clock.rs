@@ -63,11 +63,7 @@ impl Clock {
     /// Returns the time stamp for a log entry: leader time while a majority's clocks confirm it. Otherwise the state's time stands still,
     /// so that a leader with a wrong clock cannot move it.
     pub fn entry_timestamp(&self) -> Timestamp {
-        if *self.confirmed.borrow() {
-            self.now()
-        } else {
-            Timestamp::MIN
-        }
+        if *self.confirmed.borrow() { self.now() } else { Timestamp::MIN }
     }
 
     /// Sets whether a majority's clocks confirm leader time.
@@ -96,9 +92,7 @@ impl Clock {
     /// Ends [`calendar_sync`](Self::follow_wall_clock) during a term. Leader time continues from the current wall clock.
     pub fn detach_from_wall_clock(&self) {
         let offset = self.offset_from((self.wall)());
-        let _ = self
-            .offset_ns
-            .compare_exchange(FOLLOW_WALL_CLOCK, offset, Ordering::Relaxed, Ordering::Relaxed);
+        let _ = self.offset_ns.compare_exchange(FOLLOW_WALL_CLOCK, offset, Ordering::Relaxed, Ordering::Relaxed);
     }
 
     /// Starts a term and returns its start time. Leader time is now this wall clock time plus the elapsed time.
@@ -156,14 +150,9 @@ mod tests {
         assert!(clock.now().millis_since(wall_clock_now()).abs() < 1000);
         let start = clock.begin_term();
         let boot_before = clock.boot_ns();
-        clock
-            .offset_ns
-            .store(1_000_000_000_000 - boot_before, Ordering::Relaxed);
+        clock.offset_ns.store(1_000_000_000_000 - boot_before, Ordering::Relaxed);
         let now = clock.now();
-        assert!(
-            (1_000_000..1_001_000).contains(&now.as_millis()),
-            "{now}, started at {start}"
-        );
+        assert!((1_000_000..1_001_000).contains(&now.as_millis()), "{now}, started at {start}");
         clock.end_term();
         assert!(clock.now().millis_since(wall_clock_now()).abs() < 1000);
     }

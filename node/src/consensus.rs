@@ -50,21 +50,15 @@ impl StallMonitor {
     fn begin_step() {
         let now = Instant::now();
         CURRENT_STEP_START.set(Some(now));
-        if LAST_CPU_TIME_READING
-            .get()
-            .is_none_or(|(at, _)| now - at > MEASUREMENT_PRECISION)
-        {
+        if LAST_CPU_TIME_READING.get().is_none_or(|(at, _)| now - at > MEASUREMENT_PRECISION) {
             LAST_CPU_TIME_READING.set(Some((now, processor_time())));
         }
     }
 
     fn end_step(&self) {
-        let is_long = CURRENT_STEP_START
-            .get()
-            .is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
-        let Some((_, before)) = LAST_CPU_TIME_READING
-            .get()
-            .filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
+        let is_long = CURRENT_STEP_START.get().is_some_and(|began| began.elapsed() > MEASUREMENT_PRECISION);
+        let Some((_, before)) =
+            LAST_CPU_TIME_READING.get().filter(|_| is_long && self.is_measuring.load(Ordering::Relaxed))
         else {
             return;
         };
@@ -72,10 +66,7 @@ impl StallMonitor {
         self.longest_ns.fetch_max(used.as_nanos() as u64, Ordering::Relaxed);
         if used >= STALL_THRESHOLD {
             self.stalls.fetch_add(1, Ordering::Relaxed);
-            tracing::error!(
-                processor_ms = used.as_millis() as u64,
-                "consensus stalled in a computation"
-            );
+            tracing::error!(processor_ms = used.as_millis() as u64, "consensus stalled in a computation");
         }
     }
 }
@@ -101,21 +92,14 @@ impl ConsensusThread {
             .on_after_task_poll(move |_| measured.end_step())
             .enable_all()
             .build()?;
-        Ok(Self {
-            handle: runtime.handle().clone(),
-            runtime: Some(runtime),
-            holds,
-        })
+        Ok(Self { handle: runtime.handle().clone(), runtime: Some(runtime), holds })
     }
 
     /// Begins to measure steps. Until the replica has started, no peer can wait for this thread.
     pub(crate) async fn start_measuring(&self) {
         let holds = self.holds.clone();
         // On the thread itself, so that the step before has ended. Fails only while the runtime ends.
-        let _ = self
-            .handle
-            .spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) })
-            .await;
+        let _ = self.handle.spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) }).await;
     }
 }
 
@@ -139,10 +123,7 @@ mod tests {
             consensus.handle.spawn(async move { work() }).await.unwrap();
             // A step is counted after its result is known.
             consensus.handle.spawn(async {}).await.unwrap();
-            (
-                consensus.holds.stalls(),
-                consensus.holds.longest_step() >= STALL_THRESHOLD,
-            )
+            (consensus.holds.stalls(), consensus.holds.longest_step() >= STALL_THRESHOLD)
         };
         let wait = || {
             let (_sender, never) = std::sync::mpsc::channel::<()>();

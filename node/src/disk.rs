@@ -28,11 +28,7 @@ pub(crate) struct Disk {
 impl Disk {
     /// Returns a disk with unknown free space. With a reserve of 0 it is never low.
     pub(crate) fn new(reserve_bytes: u64) -> Self {
-        Self {
-            reserve_bytes,
-            free_bytes: AtomicU64::new(u64::MAX),
-            low: AtomicBool::new(false),
-        }
+        Self { reserve_bytes, free_bytes: AtomicU64::new(u64::MAX), low: AtomicBool::new(false) }
     }
 
     /// Whether less than the reserve is free.
@@ -56,9 +52,7 @@ impl Disk {
         let before = self.is_low();
         let bound = match before {
             false => self.reserve_bytes,
-            true => self
-                .reserve_bytes
-                .saturating_add(self.reserve_bytes / HYSTERESIS_DIVISOR),
+            true => self.reserve_bytes.saturating_add(self.reserve_bytes / HYSTERESIS_DIVISOR),
         };
         let low = free_bytes < bound;
         self.low.store(low, Ordering::Relaxed);
@@ -108,14 +102,9 @@ mod tests {
     fn a_disk_is_low_until_an_eighth_above_the_reserve_is_free() {
         let disk = Disk::new(800);
         assert_eq!((disk.free_bytes(), disk.is_low()), (None, false));
-        for (free, changed) in [
-            (1000, None),
-            (800, None),
-            (799, Some(true)),
-            (899, None),
-            (900, Some(false)),
-            (800, None),
-        ] {
+        for (free, changed) in
+            [(1000, None), (800, None), (799, Some(true)), (899, None), (900, Some(false)), (800, None)]
+        {
             assert_eq!(disk.record_free_bytes(free), changed, "{free}");
             assert_eq!(disk.free_bytes(), Some(free));
         }

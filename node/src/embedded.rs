@@ -52,9 +52,7 @@ impl EmbeddedWorker {
             mail: shared.mail_options(),
             tasks: task_options(shared),
             tracer: shared.tracer.clone(),
-            node_tasks: Some(NodeQueueExecutor(Arc::new(backup::task::ClusterTaskExecutor(
-                Arc::downgrade(shared),
-            )))),
+            node_tasks: Some(NodeQueueExecutor(Arc::new(backup::task::ClusterTaskExecutor(Arc::downgrade(shared))))),
         };
         let keys = shared.keys.clone();
         let credentials = WorkerCredentials::Node(Arc::new(move || (keys.admin_token(), keys.certificate())));
@@ -85,11 +83,7 @@ impl EmbeddedWorker {
 
 fn task_options(shared: &SharedNodeState) -> TaskOptions {
     let config = &shared.config;
-    TaskOptions {
-        rules: config.owner.clone(),
-        data_dir: config.data_dir.clone(),
-        is_local: config.is_private(),
-    }
+    TaskOptions { rules: config.owner.clone(), data_dir: config.data_dir.clone(), is_local: config.is_private() }
 }
 
 /// Passes the leader's address to the worker. It reaches this node by loopback, whatever the node advertises to others.
@@ -98,9 +92,7 @@ async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to: watch::Se
     let own = own_address(shared.config.listen);
     let mut roles = shared.replica.watch_role();
     loop {
-        let address: Vec<String> = leader_address(&roles.borrow_and_update(), this, &own)
-            .into_iter()
-            .collect();
+        let address: Vec<String> = leader_address(&roles.borrow_and_update(), this, &own).into_iter().collect();
         to.send_if_modified(|known| {
             let changed = *known != address;
             known.clone_from(&address);
@@ -114,28 +106,17 @@ async fn keep_leader_address_updated(shared: Arc<SharedNodeState>, to: watch::Se
 
 /// Records a fault when the journal can no longer be written.
 async fn watch_journal_failure(shared: Arc<SharedNodeState>, mut status: watch::Receiver<WorkerStatus>) {
-    let failed = status
-        .wait_for(|status| status.journal_failure.is_some() || status.gone)
-        .await;
+    let failed = status.wait_for(|status| status.journal_failure.is_some() || status.gone).await;
     if let Some(reason) = failed.ok().and_then(|status| status.journal_failure.clone()) {
         let advice = "the worker takes no more runs: repair or replace the disk, and start the node again";
-        shared
-            .worker_fault
-            .set(format!("the worker's journal cannot be written: {reason}; {advice}"));
+        shared.worker_fault.set(format!("the worker's journal cannot be written: {reason}; {advice}"));
     }
 }
 
 fn leader_address(role: &Role, this: sched_core::NodeId, own: &str) -> Option<String> {
     // A new member can hear of its leader before it has the membership with the addresses.
-    let leader = role
-        .leader
-        .as_ref()
-        .filter(|leader| !leader.client_address.is_empty())?;
-    Some(if leader.node == this {
-        own.to_owned()
-    } else {
-        leader.client_address.clone()
-    })
+    let leader = role.leader.as_ref().filter(|leader| !leader.client_address.is_empty())?;
+    Some(if leader.node == this { own.to_owned() } else { leader.client_address.clone() })
 }
 
 /// Returns the address at which this node reaches itself.

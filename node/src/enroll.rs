@@ -42,13 +42,8 @@ impl KeyHolder for EnrollmentService {
         let access = authenticate(&shared, token)?;
         // The same for each attempt of a node, so that it can repeat a call whose answer it did not get. `apply` decides whether the token
         // allows this.
-        let request = RequestKey::Caller {
-            namespace: String::new(),
-            key: format!("enter {} {}", node.node, node.key),
-        };
-        let change = AccessChange::Enter {
-            node: NodeId(node.node),
-        };
+        let request = RequestKey::Caller { namespace: String::new(), key: format!("enter {} {}", node.node, node.key) };
+        let change = AccessChange::Enter { node: NodeId(node.node) };
         let item = CommandWithOrigin {
             request: Some(request),
             content: 0,

@@ -73,10 +73,7 @@ impl Change {
         match effect {
             LeaderHint::TaskChanged { task } => Some(Self::Task(*task)),
             LeaderHint::RunChanged { run } => Some(Self::Run(*run)),
-            LeaderHint::OccurrencesMissed { task, line } => Some(Self::Missed {
-                task: *task,
-                line: *line,
-            }),
+            LeaderHint::OccurrencesMissed { task, line } => Some(Self::Missed { task: *task, line: *line }),
             _ => None,
         }
     }
@@ -108,15 +105,9 @@ pub(crate) struct Events {
 impl Events {
     /// Returns the events after an entry that is applied already.
     pub(crate) fn new(applied: u64) -> Self {
-        let kept = EventBuffer {
-            events: VecDeque::new(),
-            complete_after: EventId::after_log_entry(applied),
-            last: applied,
-        };
-        Self {
-            kept: Mutex::new(kept),
-            newest: watch::Sender::new(applied),
-        }
+        let kept =
+            EventBuffer { events: VecDeque::new(), complete_after: EventId::after_log_entry(applied), last: applied };
+        Self { kept: Mutex::new(kept), newest: watch::Sender::new(applied) }
     }
 
     /// Adds the effects of whole entries. If some are missing, the gap shows when the next entry is added.
@@ -182,8 +173,7 @@ impl EventBuffer {
         }
         self.last = index;
         let numbered = (0..u32::MAX).zip(changes);
-        self.events
-            .extend(numbered.map(|(number, change)| (EventId { index, number }, change)));
+        self.events.extend(numbered.map(|(number, change)| (EventId { index, number }, change)));
         while self.events.len() > EVENTS_MAX {
             if let Some((place, _)) = self.events.pop_front() {
                 self.complete_after = place;

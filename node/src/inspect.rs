@@ -35,31 +35,14 @@ pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
     if let Ok(meta) = crate::state::read_counters_and_flags(&view) {
         let _ = writeln!(text, "time         {}", meta.now);
         let _ = writeln!(text, "tasks        {} ({} waiting)", meta.tasks, meta.waiting);
-        let live = format!(
-            "{} ready, {} running, {} delayed, {} lost",
-            meta.ready, meta.running, meta.delayed, meta.lost
-        );
-        let _ = writeln!(
-            text,
-            "runs         {live}, {} finished, {} failed",
-            meta.finished, meta.failed
-        );
+        let live =
+            format!("{} ready, {} running, {} delayed, {} lost", meta.ready, meta.running, meta.delayed, meta.lost);
+        let _ = writeln!(text, "runs         {live}, {} finished, {} failed", meta.finished, meta.failed);
         let _ = writeln!(text, "spool        {} operations", meta.spool_len());
     }
     for finding in &findings {
         let _ = writeln!(text, "broken       {finding}");
     }
-    let _ = writeln!(
-        text,
-        "{}",
-        if findings.is_empty() {
-            "sound: every invariant holds"
-        } else {
-            "not sound"
-        }
-    );
-    Ok(Report {
-        text,
-        sound: findings.is_empty(),
-    })
+    let _ = writeln!(text, "{}", if findings.is_empty() { "sound: every invariant holds" } else { "not sound" });
+    Ok(Report { text, sound: findings.is_empty() })
 }

@@ -84,9 +84,7 @@ async fn sync_keys(shared: &Arc<SharedNodeState>) -> Result<io::Result<bool>, to
 }
 
 fn read_valid_keys_record(view: &impl View) -> ClusterKeyRecord {
-    read_record(view, &Key::Trust, Kind::Trust)
-        .or_stop()
-        .unwrap_or_default()
+    read_record(view, &Key::Trust, Kind::Trust).or_stop().unwrap_or_default()
 }
 
 /// Gets the cluster keys from the leader, which knows this node by its own key.

@@ -220,8 +220,7 @@ impl Keys {
         let replaced = self.tls.replace_certificate(&next.certificate);
         let replaced = replaced.and_then(|()| {
             let certificate = next.certificate.clone();
-            self.identity
-                .replace_certificate(certificate, &next.issuer, next.trusted)
+            self.identity.replace_certificate(certificate, &next.issuer, next.trusted)
         });
         replaced.map_err(io::Error::other)?;
         if next.newest.fingerprint() != ring.newest.fingerprint() {
@@ -237,10 +236,7 @@ impl Keys {
 /// A key without a record is either invalid, or about to be recorded. The latter has a higher epoch than all others, or this node has lost them.
 fn assign_recorded_epochs(keys: &KeysByEpoch, trust: &ClusterKeyRecord) -> KeysByEpoch {
     let recorded = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
-    let mut sorted: KeysByEpoch = keys
-        .values()
-        .filter_map(|key| Some((recorded(key)?, key.clone())))
-        .collect();
+    let mut sorted: KeysByEpoch = keys.values().filter_map(|key| Some((recorded(key)?, key.clone()))).collect();
     let newest = trust.epoch();
     let has_newest = sorted.contains_key(&newest);
     for (epoch, key) in keys.iter().filter(|(_, key)| recorded(key).is_none()) {

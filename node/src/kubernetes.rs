@@ -33,19 +33,12 @@ impl Api {
     /// Connects with the service account of this pod, at the first request.
     pub(crate) fn in_cluster() -> Result<Self, String> {
         let variable = |name| env::var(name).map_err(|_| format!("{name} is not set"));
-        let (host, port) = (
-            variable("KUBERNETES_SERVICE_HOST")?,
-            variable("KUBERNETES_SERVICE_PORT")?,
-        );
+        let (host, port) = (variable("KUBERNETES_SERVICE_HOST")?, variable("KUBERNETES_SERVICE_PORT")?);
         let host = if host.contains(':') { format!("[{host}]") } else { host };
         let authorities = Certificate::from_pem_bundle(read_service_account_file("ca.crt")?.as_bytes());
         let client = Client::builder().tls_certs_only(authorities.map_err(|e| format_error_chain(&e))?);
         Ok(Self {
-            client: client
-                .no_proxy()
-                .timeout(TIMEOUT)
-                .build()
-                .map_err(|e| format_error_chain(&e))?,
+            client: client.no_proxy().timeout(TIMEOUT).build().map_err(|e| format_error_chain(&e))?,
             url: format!("https://{host}:{port}"),
             namespace: read_service_account_file("namespace")?,
         })
@@ -70,8 +63,7 @@ impl Api {
         let encoded = answer["data"][SECRET_ENTRY_NAME].as_str().unwrap_or_default();
         let text = BASE64.decode(encoded.as_bytes()).unwrap_or_default();
         let key = ClusterKey::from_pem(&String::from_utf8_lossy(&text));
-        key.map(Some)
-            .map_err(|e| format!("entry {SECRET_ENTRY_NAME} of the Secret {secret}: {e}"))
+        key.map(Some).map_err(|e| format!("entry {SECRET_ENTRY_NAME} of the Secret {secret}: {e}"))
     }
 
     /// Creates a Secret with a cluster key. A Secret that exists stays as it is.

@@ -15,14 +15,7 @@
 #![forbid(unsafe_code)]
 // These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::print_stdout,
-        reason = "a test that fails should say where"
-    )
-)]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that fails should say where"))]
 
 mod api;
 mod auth;

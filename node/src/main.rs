@@ -180,11 +180,7 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
         Command::Config { source, json } => {
             let mut config = resolve_for_display(source.settings()?)?;
             config.restrict_tasks(false)?;
-            print(&if json {
-                config::to_json(&config) + "\n"
-            } else {
-                config::to_toml(&config)
-            })?;
+            print(&if json { config::to_json(&config) + "\n" } else { config::to_toml(&config) })?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Setup(args) => {
@@ -198,21 +194,15 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Check { data_dir } => check_data_folder(&data_dir),
-        Command::Restore {
-            file,
-            data_dir,
-            passphrase_file,
-            revoke_tokens,
-        } => run_restore(&file, &data_dir, passphrase_file.as_deref(), revoke_tokens),
+        Command::Restore { file, data_dir, passphrase_file, revoke_tokens } => {
+            run_restore(&file, &data_dir, passphrase_file.as_deref(), revoke_tokens)
+        }
     }
 }
 
 /// Resolves settings for display only. A missing data folder, which has no default, is shown as empty.
 fn resolve_for_display(mut settings: Settings) -> Result<Config, ConfigError> {
-    let is_given = settings
-        .data_dir
-        .as_ref()
-        .is_some_and(|dir| !dir.as_os_str().is_empty());
+    let is_given = settings.data_dir.as_ref().is_some_and(|dir| !dir.as_os_str().is_empty());
     if !is_given {
         settings.data_dir = Some(DEV_FOLDER.into());
     }
@@ -242,11 +232,7 @@ fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
     }
     let report = inspect::inspect_data_folder(data_dir).map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
     print(&report.text)?;
-    Ok(if report.sound {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::from(EXIT_FAILED)
-    })
+    Ok(if report.sound { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
 }
 
 fn run_restore(
@@ -261,14 +247,7 @@ fn run_restore(
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
     let restored = build_async_runtime()?.block_on(restore(file, data_dir, passphrase, revoke_tokens));
     let restored = restored.map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
-    let (folder, key) = (
-        data_dir.display(),
-        if restored.has_key {
-            ""
-        } else {
-            " --cluster-key-file FILE"
-        },
-    );
+    let (folder, key) = (data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
     let mut text = format!(
         "restored {} tasks as of {}, node {}; the scheduler is shut down\n\
          next: schednode run --data-dir {folder}{key} …\n      \
@@ -361,10 +340,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
         };
         exit_on_next_signal(NAME, signals);
         if ends_runs && let count @ 1.. = node.end_runs().await {
-            daemon::print_error(
-                NAME,
-                format_args!("runs that were ended: {count}; the lines above name them"),
-            );
+            daemon::print_error(NAME, format_args!("runs that were ended: {count}; the lines above name them"));
         }
         node.leave_if_scaled_down().await;
         let config = node.config();
@@ -381,23 +357,10 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
 /// Prints the node's identity, data folder and addresses, and the next command to try.
 fn print_banner(node: &Node, dev: bool) {
     let config = node.config();
-    out!(
-        "schednode {}, node {}, name {}",
-        env!("CARGO_PKG_VERSION"),
-        node.id(),
-        config.name
-    );
+    out!("schednode {}, node {}, name {}", env!("CARGO_PKG_VERSION"), node.id(), config.name);
     out!("  data     {}", config.data_dir.display());
-    out!(
-        "  clients  {}{}",
-        config.listen,
-        format_advertised_suffix(&config.listen, &config.advertise)
-    );
-    out!(
-        "  peers    {}{}",
-        config.peer_listen,
-        format_advertised_suffix(&config.peer_listen, &config.peer_advertise)
-    );
+    out!("  clients  {}{}", config.listen, format_advertised_suffix(&config.listen, &config.advertise));
+    out!("  peers    {}{}", config.peer_listen, format_advertised_suffix(&config.peer_listen, &config.peer_advertise));
     out!(
         "  worker   {}",
         match node.worker_fault() {
@@ -410,11 +373,7 @@ fn print_banner(node: &Node, dev: bool) {
     out!("  zones    {}", node.zone_data_version());
     out!("  cluster  {}", node.fingerprint());
     if !dev {
-        out!(
-            "next: {}schedcli --endpoint {} status",
-            credentials_env_prefix(config),
-            config.advertise
-        );
+        out!("next: {}schedcli --endpoint {} status", credentials_env_prefix(config), config.advertise);
     }
 }
 
@@ -428,11 +387,7 @@ fn credentials_env_prefix(config: &Config) -> String {
 }
 
 fn format_advertised_suffix(bound: &SocketAddr, name: &str) -> String {
-    if bound.to_string() == name {
-        String::new()
-    } else {
-        format!(", known as {name}")
-    }
+    if bound.to_string() == name { String::new() } else { format!(", known as {name}") }
 }
 
 /// Prints a message when the node is ready, then waits forever.
@@ -440,20 +395,13 @@ async fn announce_when_ready(node: &Node, dev: bool) {
     node.wait_until_ready().await;
     if dev {
         let endpoint = &node.config().advertise;
-        let prefix = if endpoint == "127.0.0.1:7400" {
-            String::new()
-        } else {
-            format!(" --endpoint {endpoint}")
-        };
+        let prefix = if endpoint == "127.0.0.1:7400" { String::new() } else { format!(" --endpoint {endpoint}") };
         out!("\nready. Try, in another terminal:\n");
         out!("  schedcli{prefix} enqueue --name clock --every 10s -- date");
         out!("  schedcli{prefix} list");
         out!("  schedcli{prefix} logs clock");
         out!("  schedcli{prefix} ui    # opens the dashboard\n");
-        out!(
-            "Ctrl-C stops the node and its runs; its data stays in {}.",
-            node.config().data_dir.display()
-        );
+        out!("Ctrl-C stops the node and its runs; its data stays in {}.", node.config().data_dir.display());
     } else {
         out!("ready: a leader is known");
     }

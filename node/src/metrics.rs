@@ -55,16 +55,8 @@ fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Regis
     add_cluster_metrics(shared, &mut page);
     add_replica_metrics(shared, &mut page);
     shared.counters.register(&mut page.0);
-    page.counter(
-        "spans_exported",
-        "Spans of traces that the collector accepted",
-        shared.tracer.exported_count(),
-    );
-    page.counter(
-        "spans_dropped",
-        "Spans of traces that were dropped",
-        shared.tracer.dropped_count(),
-    );
+    page.counter("spans_exported", "Spans of traces that the collector accepted", shared.tracer.exported_count());
+    page.counter("spans_dropped", "Spans of traces that were dropped", shared.tracer.dropped_count());
     if let Some(term) = term {
         add_leader_metrics(term, &mut page);
     }
@@ -85,13 +77,11 @@ impl MetricsPage {
     }
 
     fn add_bytes_gauge(&mut self, name: &str, help: &str, value: u64) {
-        self.0
-            .register_with_unit(name, help, Unit::Bytes, ConstGauge::new(value));
+        self.0.register_with_unit(name, help, Unit::Bytes, ConstGauge::new(value));
     }
 
     fn add_seconds_gauge(&mut self, name: &str, help: &str, value: Duration) {
-        self.0
-            .register_with_unit(name, help, Unit::Seconds, ConstGauge::new(value.as_secs_f64()));
+        self.0.register_with_unit(name, help, Unit::Seconds, ConstGauge::new(value.as_secs_f64()));
     }
 
     fn counter(&mut self, name: &str, help: &str, value: u64) {
@@ -131,29 +121,18 @@ impl<N: GaugeValue> EncodeMetric for Series<N> {
 }
 
 fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
-    let identity: Labels = vec![
-        ("node", shared.replica.node().to_string()),
-        ("version", env!("CARGO_PKG_VERSION").to_owned()),
-    ];
-    page.0
-        .register("node", "Identity and version of this node", Info::new(identity));
+    let identity: Labels =
+        vec![("node", shared.replica.node().to_string()), ("version", env!("CARGO_PKG_VERSION").to_owned())];
+    page.0.register("node", "Identity and version of this node", Info::new(identity));
     let role = shared.replica.watch_role().borrow().clone();
     page.add_bool_gauge("leader", "1 while this node leads", role.leading);
-    page.add_bool_gauge(
-        "leader_known",
-        "1 while this node knows a leader",
-        role.leader.is_some(),
-    );
+    page.add_bool_gauge("leader_known", "1 while this node knows a leader", role.leader.is_some());
     page.gauge("term", "Newest known term", role.term);
     if let Some(free) = shared.disk.free_bytes() {
         page.add_bytes_gauge("disk_free", "Free space on the disk of the data folder", free);
     }
     page.add_bytes_gauge("disk_reserve", "Disk space to keep free", shared.disk.reserve_bytes());
-    page.add_bool_gauge(
-        "disk_low",
-        "1 while free disk space is below the reserve",
-        shared.disk.is_low(),
-    );
+    page.add_bool_gauge("disk_low", "1 while free disk space is below the reserve", shared.disk.is_low());
     page.add_bool_gauge(
         "worker_faulty",
         "1 while this node's own worker takes no runs because its journal cannot be read or written",
@@ -166,32 +145,16 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
     page.gauge("tasks", "Tasks kept", meta.tasks);
-    page.gauge(
-        "tasks_ended",
-        "Ended tasks kept",
-        meta.ended_tasks + meta.named_ended_tasks,
-    );
-    page.gauge(
-        "replies",
-        "Replies kept for repeated calls of the clients",
-        meta.requests,
-    );
+    page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks + meta.named_ended_tasks);
+    page.gauge("replies", "Replies kept for repeated calls of the clients", meta.requests);
     let keys = state::request_key_counts(&view).or_stop();
     let keys = keys.into_iter().map(|(_, keys)| keys).max().unwrap_or(0);
     page.gauge("request_keys", "Request keys of the namespace that has most", keys);
     let most = sched_core::config::Config::read(&view).or_stop().request_keys_max();
     page.gauge("request_keys_max", "Request keys that each namespace may have", most);
-    page.gauge(
-        "tasks_waiting",
-        "Tasks that wait for their time or for a trigger",
-        meta.waiting,
-    );
+    page.gauge("tasks_waiting", "Tasks that wait for their time or for a trigger", meta.waiting);
     page.gauge("spool_operations", "Operations in the spool", meta.spool_len());
-    page.add_bool_gauge(
-        "scheduler_shut_down",
-        "1 while the scheduler is shut down",
-        meta.shutdown.is_some(),
-    );
+    page.add_bool_gauge("scheduler_shut_down", "1 while the scheduler is shut down", meta.shutdown.is_some());
     let runs = [
         ("ready", meta.ready),
         ("running", meta.running),
@@ -208,20 +171,13 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
 fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let (mut counts, mut open) = (Vec::new(), Vec::new());
-    for (kind, count) in ProblemKind::ALL
-        .into_iter()
-        .zip(state::read_counters_and_flags(&view).or_stop().problems)
-    {
+    for (kind, count) in ProblemKind::ALL.into_iter().zip(state::read_counters_and_flags(&view).or_stop().problems) {
         let label = ("kind", kind.as_str().to_owned());
         for Problem { id, report, since, .. } in
             Problem::scan(&view, Key::problems_range(kind as u8, None), PROBLEM_SERIES_MAX).or_stop()
         {
-            let labels = vec![
-                label.clone(),
-                ("problem", id.to_string()),
-                ("namespace", id.namespace),
-                ("name", report.name),
-            ];
+            let labels =
+                vec![label.clone(), ("problem", id.to_string()), ("namespace", id.namespace), ("name", report.name)];
             open.push((labels, since.as_millis() as f64 / 1000.0));
         }
         counts.push((vec![label], count));
@@ -247,9 +203,7 @@ fn add_leader_metrics(term: &LeaderTerm, page: &mut MetricsPage) {
     page.gauge("worker_slots", "Slots of the connected workers", slots);
     page.gauge("worker_slots_free", "Free slots of the connected workers", free);
     let clocks = term.clock_skews();
-    let ahead = clocks
-        .iter()
-        .map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
+    let ahead = clocks.iter().map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
     let help = "How far a voter's clock is ahead of leader time, negative when behind";
     page.add_labeled_gauges("voter_clock_ahead_seconds", help, ahead.collect());
 }
@@ -258,16 +212,8 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let m = shared.replica.metrics();
     for (name, help, value) in [
         ("log_last_index", "Newest entry of the log", m.last_log_index),
-        (
-            "log_committed_index",
-            "Newest entry known to be on a quorum",
-            m.committed_index,
-        ),
-        (
-            "log_applied_index",
-            "Newest entry applied to the tables",
-            m.applied_index,
-        ),
+        ("log_committed_index", "Newest entry known to be on a quorum", m.committed_index),
+        ("log_applied_index", "Newest entry applied to the tables", m.applied_index),
         ("log_snapshot_index", "Newest entry in a snapshot", m.snapshot_index),
         ("log_purged_index", "Newest entry purged from the log", m.purged_index),
         ("proposals_waiting", "Commands waiting to be proposed", m.waiting_items),
@@ -276,37 +222,17 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     }
     for (name, help, value) in [
         ("proposed_commands", "Commands taken by the proposer", m.proposed_items),
-        (
-            "proposed_entries",
-            "Log entries proposed for these commands",
-            m.proposed_entries,
-        ),
-        (
-            "proposals_overloaded",
-            "Calls rejected because the proposer's queue was full",
-            m.overloaded,
-        ),
+        ("proposed_entries", "Log entries proposed for these commands", m.proposed_entries),
+        ("proposals_overloaded", "Calls rejected because the proposer's queue was full", m.overloaded),
         ("proposals_unknown", "Commands with unknown outcome", m.unknown),
         ("applied_entries", "Entries applied", m.applied_entries),
         ("applied_commands", "Commands applied", m.applied_items),
         ("elections_won", "Elections this node has won", m.elections_won),
-        (
-            "consensus_delays",
-            "Times that consensus ran too late, usually because the machine is busy",
-            m.delays,
-        ),
+        ("consensus_delays", "Times that consensus ran too late, usually because the machine is busy", m.delays),
         ("snapshots_built", "Snapshots built", m.snapshots_built),
         ("snapshots_sent", "Snapshots sent to others", m.snapshots_sent),
-        (
-            "snapshots_installed",
-            "Snapshots installed from others",
-            m.snapshots_installed,
-        ),
-        (
-            "peer_messages_refused",
-            "Peer messages refused by this node",
-            m.peer_refused,
-        ),
+        ("snapshots_installed", "Snapshots installed from others", m.snapshots_installed),
+        ("peer_messages_refused", "Peer messages refused by this node", m.peer_refused),
         (
             "refused_by_peers",
             "Messages of this node that peers refused, because of another cluster or a wrong recipient",
@@ -328,10 +254,5 @@ fn add_replica_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         page.counter("consensus_stalls", help, holds.stalls());
     }
     let synced = ConstCounter::new(m.log_sync_ns as f64 / 1e9);
-    page.0.register_with_unit(
-        "log_sync",
-        "Time spent in synced writes of the log",
-        Unit::Seconds,
-        synced,
-    );
+    page.0.register_with_unit("log_sync", "Time spent in synced writes of the log", Unit::Seconds, synced);
 }

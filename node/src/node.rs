@@ -93,11 +93,7 @@ impl Listeners {
     /// A port is taken, or an address is not this machine's.
     pub fn bind(config: &mut Config) -> Result<Self, StartError> {
         let bind = |setting, address| {
-            TcpListener::bind(address).map_err(|source| StartError::Bind {
-                setting,
-                address,
-                source,
-            })
+            TcpListener::bind(address).map_err(|source| StartError::Bind { setting, address, source })
         };
         let client = bind("listen", config.listen)?;
         let peers = bind("peer_listen", config.peer_listen)?;
@@ -111,16 +107,10 @@ impl Listeners {
     /// A listener has no address.
     pub fn from_sockets(config: &mut Config, client: TcpListener, peers: TcpListener) -> Result<Self, StartError> {
         let address = |setting, listener: &TcpListener, address| {
-            listener.local_addr().map_err(|source| StartError::Bind {
-                setting,
-                address,
-                source,
-            })
+            listener.local_addr().map_err(|source| StartError::Bind { setting, address, source })
         };
-        let (bound, peers_bound) = (
-            address("listen", &client, config.listen)?,
-            address("peer_listen", &peers, config.peer_listen)?,
-        );
+        let (bound, peers_bound) =
+            (address("listen", &client, config.listen)?, address("peer_listen", &peers, config.peer_listen)?);
         config.set_bound_addresses(bound, peers_bound);
         Ok(Self { client, peers })
     }
@@ -158,17 +148,13 @@ impl Node {
     pub async fn start_with(mut config: Config, listeners: Listeners, supervisor: PathBuf) -> Result<Self, StartError> {
         let sockets = SocketLimits::from_rlimit(config.connections_max);
         config.connections_max = sockets.connections_max;
-        let storage = StorageOptions {
-            disk_reserve_bytes: config.disk_reserve,
-            ..StorageOptions::for_memory(config.memory)
-        };
+        let storage =
+            StorageOptions { disk_reserve_bytes: config.disk_reserve, ..StorageOptions::for_memory(config.memory) };
         let data = DataDir::open_with(&config.data_dir, storage)?;
         let set = StatefulSet::from_config(&config).map_err(KeyError::Kubernetes)?;
         let is_new = data.identity().cluster.is_none();
         if is_new && set.is_none() && config.initial_cluster.is_empty() && config.join.is_empty() {
-            return Err(StartError::NoCluster {
-                data_dir: config.data_dir.display().to_string(),
-            });
+            return Err(StartError::NoCluster { data_dir: config.data_dir.display().to_string() });
         }
         let (free, released) = oneshot::channel();
         data.on_release(move || {
@@ -185,11 +171,8 @@ impl Node {
             let _within = consensus.handle.enter();
             Tcp::new(listeners.peers, keys.identity())
         };
-        let peers = peers.map_err(|source| StartError::Bind {
-            setting: "peer_listen",
-            address: config.peer_listen,
-            source,
-        })?;
+        let peers =
+            peers.map_err(|source| StartError::Bind { setting: "peer_listen", address: config.peer_listen, source })?;
         let entrance = Arc::new(EnrollmentService::new(keys.clone()));
         let mut options = raft_options(&config, peers, clock.clone());
         options.key_holder = Some(entrance.clone());
@@ -214,10 +197,7 @@ impl Node {
         let tls = shared.keys.tls().with_web_certificate(web.clone());
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
-        let disk = tokio::spawn(disk::monitor_free_space(
-            shared.disk.clone(),
-            shared.config.data_dir.clone(),
-        ));
+        let disk = tokio::spawn(disk::monitor_free_space(shared.disk.clone(), shared.config.data_dir.clone()));
         let upkeep = tokio::spawn(maintain_keys(shared.clone(), web, plain));
         let catch_up = tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone()));
         let server = tokio::spawn({
@@ -233,17 +213,7 @@ impl Node {
             0 => None,
             _ => start_worker(shared, &data, supervisor)?,
         };
-        Ok(Self {
-            services,
-            worker,
-            server,
-            server_stop,
-            disk,
-            upkeep,
-            catch_up,
-            released,
-            _consensus: consensus,
-        })
+        Ok(Self { services, worker, server, server_stop, disk, upkeep, catch_up, released, _consensus: consensus })
     }
 
     /// Returns this node's id, which was created with its data folder.
@@ -274,13 +244,7 @@ impl Node {
     /// Waits until the node knows a leader.
     pub async fn wait_until_ready(&self) {
         // The channel stays open as long as this node lives.
-        let _ = self
-            .services
-            .api
-            .replica
-            .watch_role()
-            .wait_for(|role| role.leader.is_some())
-            .await;
+        let _ = self.services.api.replica.watch_role().wait_for(|role| role.leader.is_some()).await;
     }
 
     /// Waits until this node cannot become part of a cluster, and returns the reason and the remedy.
@@ -381,8 +345,7 @@ async fn wait_caught_up_and_ensure_key_secret(shared: Arc<SharedNodeState>) {
     shared.replica.wait_caught_up().await;
     shared.has_caught_up.store(true, Ordering::Relaxed);
     if let Some(set) = shared.stateful_set.get() {
-        set.ensure_key_secret(&shared.config, &shared.keys.newest_cluster_key())
-            .await;
+        set.ensure_key_secret(&shared.config, &shared.keys.newest_cluster_key()).await;
     }
 }
 
@@ -394,12 +357,7 @@ fn web_certificate(config: &Config, keys: &Keys) -> Result<WebCertificate, Trust
     names.extend(config.web_names.iter().cloned());
     names.sort();
     names.dedup();
-    WebCertificate::new(
-        keys.issuer(),
-        names,
-        config.web_certificate_files(),
-        clock::unix_seconds_now(),
-    )
+    WebCertificate::new(keys.issuer(), names, config.web_certificate_files(), clock::unix_seconds_now())
 }
 
 /// Starts the worker. If it cannot read its journal, the node runs without it, because the cluster relies on the node's vote and its copy
@@ -450,9 +408,5 @@ fn async_listener(config: &Config, listener: TcpListener) -> Result<tokio::net::
         listener.set_nonblocking(true)?;
         tokio::net::TcpListener::from_std(listener)
     };
-    convert().map_err(|source| StartError::Bind {
-        setting: "listen",
-        address: config.listen,
-        source,
-    })
+    convert().map_err(|source| StartError::Bind { setting: "listen", address: config.listen, source })
 }

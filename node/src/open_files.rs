@@ -65,10 +65,7 @@ mod tests {
             (SOFT_LIMIT_TARGET, 10, 10, 10),
             (u64::MAX, u32::MAX, u32::MAX, u32::MAX),
         ] {
-            let expected = SocketLimits {
-                connections_max,
-                handshakes_max,
-            };
+            let expected = SocketLimits { connections_max, handshakes_max };
             assert_eq!(SocketLimits::from_file_limit(files, setting), expected, "{files} files");
         }
     }

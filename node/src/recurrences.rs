@@ -73,10 +73,7 @@ mod tests {
     }
 
     fn every(ms: u64) -> Recurrence {
-        let schedule = Schedule::Every {
-            every_ms: ms,
-            anchor: Timestamp::EPOCH,
-        };
+        let schedule = Schedule::Every { every_ms: ms, anchor: Timestamp::EPOCH };
         Recurrence::compile(&schedule, "", &NoZones).unwrap()
     }
 

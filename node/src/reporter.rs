@@ -77,11 +77,7 @@ pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller
         Principal::Key { epoch } => backup.key_epoch = epoch,
         Principal::Leader => {}
     }
-    let report = ReportRequest {
-        node: shared.replica.node().0,
-        backup: Some(backup),
-        ..ReportRequest::default()
-    };
+    let report = ReportRequest { node: shared.replica.node().0, backup: Some(backup), ..ReportRequest::default() };
     let node = Arc::downgrade(shared);
     let delivery = tokio::spawn(async move {
         while let Some(shared) = node.upgrade() {
@@ -126,22 +122,14 @@ async fn send_report_to_leader(shared: &SharedNodeState, report: ReportRequest) 
 /// # Errors
 /// This node does not lead, or the outcome is unknown.
 pub(crate) async fn record_node_report(shared: &SharedNodeState, report: &ReportRequest) -> Result<(), ProposeError> {
-    let key = report.key_epoch.map(|epoch| AccessChange::KeyStored {
-        node: NodeId(report.node),
-        epoch,
-    });
+    let key = report.key_epoch.map(|epoch| AccessChange::KeyStored { node: NodeId(report.node), epoch });
     let ids: Vec<u64> = report.tokens_used.iter().copied().take(ITEMS_PER_COMMAND_MAX).collect();
     let used = (!ids.is_empty()).then_some(AccessChange::TokensUsed { ids });
     let refused = report.refused.iter().take(ITEMS_PER_COMMAND_MAX);
     let refused: Vec<_> = refused.filter_map(refusal_from_wire).collect();
     let refused = (!refused.is_empty()).then_some(AccessChange::CallsRefused(refused));
     let backup = report.backup.as_ref().map(|backup| AccessChange::BackupMade {
-        principal: backup.token.map_or(
-            Principal::Key {
-                epoch: backup.key_epoch,
-            },
-            Principal::Token,
-        ),
+        principal: backup.token.map_or(Principal::Key { epoch: backup.key_epoch }, Principal::Token),
         name: truncate_for_message(&backup.name),
         address: backup.address.parse().ok(),
         content: truncate_for_message(&backup.content),

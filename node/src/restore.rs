@@ -136,10 +136,8 @@ async fn populate_data_dir(
 ) -> Result<RestoreSummary, RestoreError> {
     let group = data.open_raft_group(0)?;
     backup.install(&group)?;
-    let message = format!(
-        "restored from a backup of {}; stop the old cluster, then run `schedcli start`",
-        backup.head.at
-    );
+    let message =
+        format!("restored from a backup of {}; stop the old cluster, then run `schedcli start`", backup.head.at);
     end_sessions(&group, message)?;
     if revoke_tokens {
         revoke_all_tokens(&group)?;
@@ -180,11 +178,7 @@ fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), Restore
     for (session, record) in sessions {
         let bound = record.bound;
         while matches!(
-            tables.apply(Command::SessionExpire {
-                session,
-                bound,
-                silent_ms: u64::MAX
-            })?,
+            tables.apply(Command::SessionExpire { session, bound, silent_ms: u64::MAX })?,
             Reply::Count { more: true, .. }
         ) {}
     }
@@ -212,19 +206,12 @@ impl<'a> OfflineTables<'a> {
     fn new(group: &'a RaftGroupStorage) -> Result<Self, RestoreError> {
         let AppliedState { last, membership } = group.state.applied_state()?;
         let last = last.ok_or_else(|| StorageFault::Inconsistent("nothing was ever applied".to_owned()))?;
-        Ok(Self {
-            group,
-            membership,
-            last,
-        })
+        Ok(Self { group, membership, last })
     }
 
     fn apply(&mut self, command: Command) -> Result<Reply, RestoreError> {
         self.last.index += 1;
-        let at = apply::LogPosition {
-            index: self.last.index,
-            term: self.last.term,
-        };
+        let at = apply::LogPosition { index: self.last.index, term: self.last.term };
         let entry = Entry {
             term: at.term,
             // The time of the state stands still until the new cluster has confirmed its own.
@@ -233,10 +220,7 @@ impl<'a> OfflineTables<'a> {
         };
         let mut staged = StagedView::new(self.group.state.view());
         let outcome = apply_entry(&mut staged, at, &entry)?.pop();
-        let applied = AppliedState {
-            last: Some(self.last),
-            membership: self.membership.clone(),
-        };
+        let applied = AppliedState { last: Some(self.last), membership: self.membership.clone() };
         self.group.state.write(staged.into_changes(), &applied)?;
         match outcome.map(|outcome| outcome.reply) {
             Some(Ok(reply)) => Ok(reply),
@@ -259,10 +243,7 @@ struct Backup {
 impl Backup {
     /// Reads everything before the files, and checks the length.
     async fn open(path: &Path) -> Result<Self, RestoreError> {
-        let bad = |problem: String| RestoreError::File {
-            path: path.to_owned(),
-            problem,
-        };
+        let bad = |problem: String| RestoreError::File { path: path.to_owned(), problem };
         let failed = |error: io::Error| bad(error.to_string());
         let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::S3_URL_PREFIX)) {
             Some(place) => {
@@ -307,13 +288,7 @@ impl Backup {
             let what = if found < expected { "cut off" } else { "damaged" };
             return Err(bad(format!("{what}: it has {found} bytes instead of {expected}")));
         }
-        Ok(Self {
-            path: path.to_owned(),
-            file,
-            head,
-            manifest,
-            files_at,
-        })
+        Ok(Self { path: path.to_owned(), file, head, manifest, files_at })
     }
 
     /// Compares all files with their hashes.
@@ -349,10 +324,7 @@ impl Backup {
         mut each: impl FnMut(&ManifestFile, u64, &[u8]) -> Result<(), RestoreError>,
     ) -> Result<(), RestoreError> {
         let path = &self.path;
-        let failed = |error: io::Error| RestoreError::File {
-            path: path.clone(),
-            problem: error.to_string(),
-        };
+        let failed = |error: io::Error| RestoreError::File { path: path.clone(), problem: error.to_string() };
         self.file.seek(SeekFrom::Start(self.files_at)).map_err(failed)?;
         let mut buffer = vec![0; CHUNK_BYTES];
         for file in &self.manifest.files {
@@ -379,10 +351,7 @@ fn read_length_prefixed(file: &mut File) -> io::Result<Vec<u8>> {
     file.read_exact(&mut length)?;
     let length = u32::from_le_bytes(length) as usize;
     if length > RECORD_BYTES_MAX {
-        return Err(io::Error::new(
-            ErrorKind::InvalidData,
-            "damaged: a part of the head is too long",
-        ));
+        return Err(io::Error::new(ErrorKind::InvalidData, "damaged: a part of the head is too long"));
     }
     let mut bytes = vec![0; length];
     file.read_exact(&mut bytes)?;

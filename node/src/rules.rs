@@ -68,10 +68,7 @@ mod tests {
             mail_domains: AllowList::from_names(["example.org"]),
             ..NamespaceRules::default()
         };
-        let command = Action::Command(CommandAction {
-            argv: vec!["/bin/true".to_owned()],
-            ..CommandAction::default()
-        });
+        let command = Action::Command(CommandAction { argv: vec!["/bin/true".to_owned()], ..CommandAction::default() });
         let sample = || Action::Sample(SampleAction::default());
         for (action, notify, expected) in [
             (sample(), "end=https://example.org/hook", None),
@@ -79,11 +76,7 @@ mod tests {
             (command, "end=https://example.org/hook", Some("action \"command\"")),
             (sample(), "end=http://0x7f.1/hook", Some("127.0.0.1, which is loopback")),
             (sample(), "end=mailto:ann@example.com", Some("mails to \"example.com\"")),
-            (
-                sample(),
-                "end=https://(hidden)",
-                Some("policy.notify: the address is hidden"),
-            ),
+            (sample(), "end=https://(hidden)", Some("policy.notify: the address is hidden")),
         ] {
             let found = refusal(&rules, action, notify);
             match expected {

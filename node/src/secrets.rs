@@ -23,11 +23,7 @@ pub(crate) struct SecretId<'a> {
 impl<'a> SecretId<'a> {
     /// Returns the place of an identity provider's client secret.
     pub(crate) fn of_provider(name: &'a str, version: u64) -> Self {
-        Self {
-            namespace: Provider::SECRET_NAMESPACE,
-            name,
-            version,
-        }
+        Self { namespace: Provider::SECRET_NAMESPACE, name, version }
     }
 
     fn derive_key(self, cluster: &ClusterKey, salt: &[u8]) -> Option<LessSafeKey> {
@@ -53,13 +49,8 @@ pub(crate) fn encrypt(
     // With capacity for the tag, so that no copy of the value is left behind.
     let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
     ciphertext.extend_from_slice(value);
-    key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext)
-        .ok()?;
-    Some(EncryptedValue {
-        epoch,
-        salt,
-        ciphertext,
-    })
+    key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok()?;
+    Some(EncryptedValue { epoch, salt, ciphertext })
 }
 
 /// Decrypts a value. Returns `None` if it was encrypted with another key, or for another place.
@@ -79,10 +70,7 @@ pub(crate) fn decrypt(
 /// precedence.
 pub(crate) fn key_for_epoch(keys: &Keys, trust: &ClusterKeyRecord, epoch: u32) -> Option<Arc<ClusterKey>> {
     let fingerprint = trust.keys.get(&epoch)?;
-    let mut candidates = keys
-        .cluster_key_for_epoch(epoch)
-        .into_iter()
-        .chain([keys.newest_cluster_key()]);
+    let mut candidates = keys.cluster_key_for_epoch(epoch).into_iter().chain([keys.newest_cluster_key()]);
     candidates.find(|key| key.fingerprint().0 == *fingerprint)
 }
 
@@ -143,21 +131,14 @@ mod tests {
     #[test]
     fn secret_decrypts_only_with_its_key_namespace_name_and_version() {
         let (cluster, other) = (ClusterKey::generate().unwrap(), ClusterKey::generate().unwrap());
-        let place = SecretId {
-            namespace: "shop",
-            name: "db",
-            version: 1,
-        };
+        let place = SecretId { namespace: "shop", name: "db", version: 1 };
         let sealed = encrypt((3, &cluster), place, b"canary").unwrap();
         assert_eq!(sealed.epoch, 3);
         assert_eq!(sealed.ciphertext.len(), b"canary".len() + 16);
         assert_eq!(decrypt(&cluster, place, &sealed).unwrap().as_slice(), b"canary");
         assert!(decrypt(&other, place, &sealed).is_none());
         for moved in [
-            SecretId {
-                namespace: "office",
-                ..place
-            },
+            SecretId { namespace: "office", ..place },
             SecretId { name: "api", ..place },
             SecretId { version: 2, ..place },
         ] {

@@ -70,11 +70,7 @@ impl Services {
         let duties_stop = CancellationToken::new();
         let leadership = Arc::new(Leadership::new(Arc::new(Authenticator::new(shared))));
         let duties = tokio::spawn(leader::supervise_leader_jobs(leadership.clone(), duties_stop.clone()));
-        Self {
-            api: Arc::new(ApiContext::new(leadership)),
-            duties,
-            duties_stop,
-        }
+        Self { api: Arc::new(ApiContext::new(leadership)), duties, duties_stop }
     }
 
     /// Returns the gRPC services for clients and workers.

@@ -30,9 +30,7 @@ pub struct SetupArgs {
 
 fn parse_user_name(name: &str) -> Result<String, &'static str> {
     let is_valid = !name.is_empty() && name.chars().all(|c| c.is_ascii_alphanumeric() || "._-@".contains(c));
-    is_valid
-        .then(|| name.to_owned())
-        .ok_or("expected the name of an account")
+    is_valid.then(|| name.to_owned()).ok_or("expected the name of an account")
 }
 
 /// Sets up and starts node and worker, and logs root in. Returns what to tell the user.
@@ -42,63 +40,35 @@ fn parse_user_name(name: &str) -> Result<String, &'static str> {
 pub fn set_up(args: &SetupArgs) -> Result<String, String> {
     let (mut node, mut worker) = (Service::open("schednode")?, Service::open("schedworker")?);
     let alone = [LOOPBACK.to_owned()];
-    let members = if args.members.is_empty() {
-        &alone[..]
-    } else {
-        &args.members
-    };
+    let members = if args.members.is_empty() { &alone[..] } else { &args.members };
     let addresses = |port| members.iter().map(|host| format!("{host}:{port}")).collect::<Vec<_>>();
     let peers = check_member_addresses("members", Some(addresses(PEER_PORT)));
     let peers = peers
-        .map_err(|_| {
-            format!(
-                "--members: expected distinct host names without ports, not {}",
-                members.join(",")
-            )
-        })?
+        .map_err(|_| format!("--members: expected distinct host names without ports, not {}", members.join(",")))?
         .join(",");
     let own = find_own_member(members)?;
     if own != 0 && !args.read_key {
-        return Err(format!(
-            "begin on {}, which prints the command for this machine",
-            members[0]
-        ));
+        return Err(format!("begin on {}, which prints the command for this machine", members[0]));
     }
-    let data_dir = PathBuf::from(
-        node.get("SCHED_DATA_DIR")
-            .ok_or("the settings of schednode have no SCHED_DATA_DIR")?,
-    );
-    let (stored_file, key_file) = (
-        paths::cluster_key_path(&data_dir),
-        Path::new(SETTINGS_DIR).join("cluster.key"),
-    );
+    let data_dir = PathBuf::from(node.get("SCHED_DATA_DIR").ok_or("the settings of schednode have no SCHED_DATA_DIR")?);
+    let (stored_file, key_file) = (paths::cluster_key_path(&data_dir), Path::new(SETTINGS_DIR).join("cluster.key"));
     let stored = ClusterKey::read(&stored_file).map_err(|e| e.to_string())?;
     let given = args.read_key.then(read_key).transpose()?;
     if let Some(stored) = &stored
         && (node.get("SCHED_INITIAL_CLUSTER") != Some(&peers)
-            || given
-                .as_ref()
-                .is_some_and(|key| key.fingerprint() != stored.fingerprint()))
+            || given.as_ref().is_some_and(|key| key.fingerprint() != stored.fingerprint()))
     {
         return Err(format!(
             "this machine has a node of another cluster; to lose it and all its tasks, stop schednode and schedworker, and delete {} and the worker's data folder",
             data_dir.display()
         ));
     }
-    let key = stored
-        .or(given)
-        .map_or_else(ClusterKey::generate, Ok)
-        .map_err(|e| e.to_string())?;
+    let key = stored.or(given).map_or_else(ClusterKey::generate, Ok).map_err(|e| e.to_string())?;
     let contexts = paths::contexts_file_path(&|name| std::env::var_os(name)).ok_or("HOME is not set")?;
     SavedClusterLogins::read(&contexts).map_err(|e| e.to_string())?;
-    let node_user = std::fs::metadata(NODE_HOME)
-        .map_err(|e| format!("{NODE_HOME}: {e}"))?
-        .uid();
+    let node_user = std::fs::metadata(NODE_HOME).map_err(|e| format!("{NODE_HOME}: {e}"))?.uid();
 
-    let (host, listen) = (
-        &members[own],
-        if args.members.is_empty() { LOOPBACK } else { "0.0.0.0" },
-    );
+    let (host, listen) = (&members[own], if args.members.is_empty() { LOOPBACK } else { "0.0.0.0" });
     node.set("SCHED_LISTEN", &format!("{listen}:{CLIENT_PORT}"));
     node.set("SCHED_PEER_LISTEN", &format!("{listen}:{PEER_PORT}"));
     node.set("SCHED_ADVERTISE", &format!("{host}:{CLIENT_PORT}"));
@@ -120,10 +90,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, String> {
     worker.save()?;
     node.start()?;
     worker.start()?;
-    let login = ClusterLogin {
-        endpoints,
-        token: key.admin_token(),
-    };
+    let login = ClusterLogin { endpoints, token: key.admin_token() };
     let logged_in = SavedClusterLogins::update(&contexts, |saved| {
         saved.contexts.insert(host.clone(), login);
         saved.current = Some(host.clone());
@@ -133,11 +100,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, String> {
     let mut text = "Node and worker are running, and root is logged in.\n".to_owned();
     if members.len() > 1 && !args.read_key {
         let (key, all) = (BASE64.encode(key.to_pem().as_bytes()), members.join(","));
-        let users = if users.is_empty() {
-            users
-        } else {
-            format!(" --allow-users {users}")
-        };
+        let users = if users.is_empty() { users } else { format!(" --allow-users {users}") };
         text += &format!(
             "Paste this on {}. It contains the cluster key, and anyone who has that is an admin:\n\n \
              echo {key} | sudo schednode setup --read-key --members {all}{users}\n",
@@ -148,10 +111,7 @@ pub fn set_up(args: &SetupArgs) -> Result<String, String> {
 }
 
 fn read_key() -> Result<ClusterKey, String> {
-    let pem = BASE64
-        .decode(read_input()?.as_bytes())
-        .ok()
-        .and_then(|bytes| String::from_utf8(bytes).ok());
+    let pem = BASE64.decode(read_input()?.as_bytes()).ok().and_then(|bytes| String::from_utf8(bytes).ok());
     let key = pem.and_then(|pem| ClusterKey::from_pem(&pem).ok());
     key.ok_or_else(|| {
         "standard input has no cluster key; paste the whole command that the first member has printed".to_owned()
@@ -176,9 +136,7 @@ fn find_own_member(members: &[String]) -> Result<usize, String> {
 
 /// Whether a host has an address of this machine. Nothing is sent.
 fn is_own_host(host: &str) -> Result<bool, String> {
-    let mut addresses = (host, 0)
-        .to_socket_addrs()
-        .map_err(|e| format!("--members: {host}: {e}"))?;
+    let mut addresses = (host, 0).to_socket_addrs().map_err(|e| format!("--members: {host}: {e}"))?;
     Ok(addresses.any(|address| UdpSocket::bind(address).is_ok()))
 }
 

@@ -90,11 +90,7 @@ impl SharedNodeState {
         let mut confirmed = self.clock.watch_confirmed();
         // Do not check for leadership here: a leader accepts proposals shortly before its duties start.
         let held = !*confirmed.borrow_and_update() && self.is_replicated_time_stale();
-        if held
-            && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes))
-                .await
-                .is_err()
-        {
+        if held && timeout(CLOCK_CONFIRM_TIMEOUT, confirmed.wait_for(|yes| *yes)).await.is_err() {
             return vec![Err(ProposeError::Reject(unconfirmed_clock_error())); items.len()];
         }
         self.replica.propose(origin, items).await
@@ -123,12 +119,7 @@ impl SharedNodeState {
     }
 
     fn is_replicated_time_stale(&self) -> bool {
-        is_skew_too_large(
-            self.clock.now(),
-            state::read_counters_and_flags(&self.replica.shared_view())
-                .or_stop()
-                .now,
-        )
+        is_skew_too_large(self.clock.now(), state::read_counters_and_flags(&self.replica.shared_view()).or_stop().now)
     }
 
     /// Returns the fault of this node's own worker.
@@ -141,11 +132,7 @@ impl SharedNodeState {
     /// Returns the leader's client address. For this node it is the configured one, because the membership may still have an older address.
     pub(crate) fn leader_address(&self) -> Option<String> {
         let leader = self.replica.watch_role().borrow().leader.clone()?;
-        Some(if leader.node == self.replica.node() {
-            self.config.advertise.clone()
-        } else {
-            leader.client_address
-        })
+        Some(if leader.node == self.replica.node() { self.config.advertise.clone() } else { leader.client_address })
     }
 
     /// Returns the mail options, for this node's worker and for notifications.
@@ -164,9 +151,7 @@ impl SharedNodeState {
     /// Whether a member refuses this node's messages. The remembered address of a leader may belong to another cluster by now.
     pub(crate) fn is_refused_by(&self, node: NodeId) -> bool {
         let members = self.replica.members();
-        members
-            .iter()
-            .any(|member| member.node == node && member.refuses.is_some())
+        members.iter().any(|member| member.node == node && member.refuses.is_some())
     }
 }
 
@@ -227,11 +212,7 @@ mod tests {
             (-REQUEST_TTL_MS - 1, true),
             (-94_608_000_000, true),
         ] {
-            assert_eq!(
-                is_skew_too_large(state.plus_millis(ahead_ms), state),
-                expected,
-                "{ahead_ms}"
-            );
+            assert_eq!(is_skew_too_large(state.plus_millis(ahead_ms), state), expected, "{ahead_ms}");
         }
         assert!(is_skew_too_large(Timestamp::MIN, Timestamp::MAX));
     }

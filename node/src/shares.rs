@@ -52,9 +52,7 @@ impl Shares {
         self.turns += 1;
         let (count, turn) = self.holders.entry(holder).or_default();
         *turn = self.turns;
-        Place {
-            _counts: [count.clone(), self.all.clone()],
-        }
+        Place { _counts: [count.clone(), self.all.clone()] }
     }
 
     pub(crate) fn standing(&self, holder: Holder) -> Standing {

@@ -46,15 +46,9 @@ pub(crate) fn providers(view: &impl View) -> Result<BTreeMap<String, Provider>, 
     let (from, to) = Key::providers_range();
     let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
         let name = decode_provider(&key).ok_or_else(|| StorageFault::Inconsistent("key of a provider".into()))?;
-        Ok((
-            name.to_owned(),
-            decode_record(Table::Access, &key, Kind::Provider, &value)?,
-        ))
+        Ok((name.to_owned(), decode_record(Table::Access, &key, Kind::Provider, &value)?))
     };
-    view.scan(Table::Access, &from, &to, PROVIDERS_MAX)?
-        .into_iter()
-        .map(decode)
-        .collect()
+    view.scan(Table::Access, &from, &to, PROVIDERS_MAX)?.into_iter().map(decode).collect()
 }
 
 /// Returns the encrypted client secret of an identity provider.
@@ -72,18 +66,13 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
         let token: AccessToken = decode_record(Table::Access, key, Kind::AccessToken, value)?;
         if !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0) {
             let (id, role) = (decode_access_token(key).unwrap_or_default(), token.rights.role);
-            let AccessToken {
-                name, by, created_at, ..
-            } = token;
+            let AccessToken { name, by, created_at, .. } = token;
             lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
         }
     }
     // A thief of the key can have added a provider or a rule, too.
     for (name, provider) in providers(view)? {
-        lines.push(format!(
-            "new tokens from sign-ons with {name} ({}): `schedcli sso list`",
-            provider.issuer
-        ));
+        lines.push(format!("new tokens from sign-ons with {name} ({}): `schedcli sso list`", provider.issuer));
     }
     let more = meta.access_tokens.saturating_sub(pairs.len() as u64);
     lines.extend((more > 0).then(|| format!("up to {more} older ones: `schedcli token list`")));
@@ -188,10 +177,9 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
 /// Returns the first run in each part of the ready list, and of the blocked runs.
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
     let mut runs = Vec::new();
-    for (table, (mut from, to)) in [
-        (Table::Ready, (Vec::new(), END_KEY.to_vec())),
-        (Table::Groups, Key::all_blocked_runs_range()),
-    ] {
+    for (table, (mut from, to)) in
+        [(Table::Ready, (Vec::new(), END_KEY.to_vec())), (Table::Groups, Key::all_blocked_runs_range())]
+    {
         for _ in 0..FIRST_RUNS_MAX {
             let Some((key, _)) = view.scan(table, &from, &to, 1)?.pop() else {
                 break;
@@ -248,10 +236,7 @@ pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, St
 }
 
 pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
-    Ok(drained_workers(view)?
-        .into_iter()
-        .map(|drained| drained.worker)
-        .collect())
+    Ok(drained_workers(view)?.into_iter().map(|drained| drained.worker).collect())
 }
 
 /// Returns the runs that a session holds, at most one per slot.
@@ -274,24 +259,14 @@ mod tests {
 
     #[test]
     fn oldest_ready_runs_include_those_behind_a_higher_priority() {
-        let places = [
-            (1, 9, 500),
-            (1, 9, 600),
-            (1, -128, 100),
-            (1, -128, 200),
-            (u64::MAX, -128, 300),
-        ];
+        let places = [(1, 9, 500), (1, 9, 600), (1, -128, 100), (1, -128, 200), (u64::MAX, -128, 300)];
         let places = places.map(|(class, priority, due)| ReadyPosition {
             class,
             priority,
             due: Timestamp::from_millis(due),
             run: RunId::new(TaskId(1), due.unsigned_abs()),
         });
-        let put = |place| Change::Put {
-            table: Table::Ready,
-            key: Key::Ready(place).encode(),
-            value: Vec::new(),
-        };
+        let put = |place| Change::Put { table: Table::Ready, key: Key::Ready(place).encode(), value: Vec::new() };
         let mut tables = MemTables::new();
         tables.write(places.map(put).into());
         assert_eq!(oldest_ready_runs(&tables).unwrap(), [places[0], places[2], places[4]]);

@@ -76,8 +76,7 @@ impl StatefulSet {
     pub(crate) async fn wait_for_key(&self) -> ClusterKey {
         retry_until_ok("the cluster key", || async {
             if self.ordinal == 0 {
-                self.publish_key(&ClusterKey::generate().map_err(|e| e.to_string())?)
-                    .await?;
+                self.publish_key(&ClusterKey::generate().map_err(|e| e.to_string())?).await?;
             }
             let key = self.api.read_key(&self.secret_name()).await?;
             key.ok_or_else(|| format!("{}-0 has not created the Secret {} yet", self.name, self.secret_name()))

@@ -42,10 +42,9 @@ pub(crate) fn to_failure(e: &ProposeError) -> Failure {
             convert::not_leader(leader.as_ref().map(|leader| leader.client_address.as_str()))
         }
         ProposeError::Unknown { .. } => convert::failure(FailureKind::OutcomeUnknown, e.to_string()),
-        ProposeError::Overloaded { retry_after_ms, .. } => Failure {
-            retry_after_ms: *retry_after_ms,
-            ..convert::failure(FailureKind::Overloaded, e.to_string())
-        },
+        ProposeError::Overloaded { retry_after_ms, .. } => {
+            Failure { retry_after_ms: *retry_after_ms, ..convert::failure(FailureKind::Overloaded, e.to_string()) }
+        }
         ProposeError::TooLarge { .. } => convert::failure(FailureKind::Invalid, e.to_string()),
         ProposeError::Stopped => convert::failure(FailureKind::Stopping, e.to_string()),
     }

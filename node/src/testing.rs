@@ -26,45 +26,24 @@ impl TestState {
 }
 
 pub(crate) fn submit_command(spec: TaskSpec, policy: Policy, first: NextRun) -> Command {
-    Command::Submit {
-        spec: Box::new(spec),
-        policy: Box::new(policy),
-        first,
-    }
+    Command::Submit { spec: Box::new(spec), policy: Box::new(policy), first }
 }
 
 /// Returns the command of a leader that has led since the epoch.
 pub(crate) fn fire_command(items: Vec<FireItem>) -> Command {
-    Command::Fire {
-        leader_since: Timestamp::EPOCH,
-        items,
-    }
+    Command::Fire { leader_since: Timestamp::EPOCH, items }
 }
 
 /// Returns the item that runs the occurrence at `due` of a task that was never changed.
 pub(crate) fn fire_item(task: TaskId, due: Timestamp, next: NextRun) -> FireItem {
-    FireItem {
-        task,
-        generation: 1,
-        cursor: due,
-        runs: vec![due],
-        missed: None,
-        next,
-        closed: None,
-        calendars: 0,
-    }
+    FireItem { task, generation: 1, cursor: due, runs: vec![due], missed: None, next, closed: None, calendars: 0 }
 }
 
 /// Returns the command that records the only occurrence of a task as missed.
 pub(crate) fn miss_command(task: TaskId, due: Timestamp) -> Command {
     fire_command(vec![FireItem {
         runs: Vec::new(),
-        missed: Some(MissedRange {
-            first: due,
-            last: due,
-            count: 1,
-            reason: "late".into(),
-        }),
+        missed: Some(MissedRange { first: due, last: due, count: 1, reason: "late".into() }),
         ..fire_item(task, due, NextRun::Never)
     }])
 }
@@ -87,20 +66,12 @@ pub(crate) fn session_open_command() -> Command {
 }
 
 pub(crate) fn sealed_value(epoch: u32) -> EncryptedValue {
-    EncryptedValue {
-        epoch,
-        salt: [0; 16],
-        ciphertext: Vec::new(),
-    }
+    EncryptedValue { epoch, salt: [0; 16], ciphertext: Vec::new() }
 }
 
 /// Returns tables with a record of keys, and a secret of version 3 for each epoch. Their names are `000`, `001` and so on.
 pub(crate) fn tables_with_secrets(trust: &ClusterKeyRecord, epochs: impl Iterator<Item = u32>) -> MemTables {
-    let put = |key: Key<'_>, value| Change::Put {
-        table: key.table(),
-        key: key.encode(),
-        value,
-    };
+    let put = |key: Key<'_>, value| Change::Put { table: key.table(), key: key.encode(), value };
     let mut changes = vec![put(Key::Trust, encode(Kind::Trust, trust))];
     for (number, epoch) in epochs.enumerate() {
         let secret = Secret {

@@ -28,29 +28,22 @@ pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
             &format!("{lag} entries behind"),
             &format!("it may vote when it is within {LAG_ENTRIES_MAX}; wait and try again"),
         )),
-        (Some(true), None) => Err(wrong_node_state(
-            node,
-            "without data",
-            "it may vote when it has received a copy; wait and try again",
-        )),
+        (Some(true), None) => {
+            Err(wrong_node_state(node, "without data", "it may vote when it has received a copy; wait and try again"))
+        }
         _ => Err(wrong_node_state(node, "not reachable", "start it, wait and try again")),
     }
 }
 
 /// Rejects a set of voters without a majority that the leader can reach: the change could commit, but nothing after it.
 pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Rejection> {
-    let invalid = |problem: String| Rejection::Invalid {
-        field: "change".to_owned(),
-        problem,
-    };
+    let invalid = |problem: String| Rejection::Invalid { field: "change".to_owned(), problem };
     if after.is_empty() {
         return Err(invalid("no voter would be left; promote another node first".to_owned()));
     }
     if after.len() > VOTERS_MAX {
         let count = after.len();
-        return Err(invalid(format!(
-            "{count} nodes would vote; at most {VOTERS_MAX} can, demote or remove one first"
-        )));
+        return Err(invalid(format!("{count} nodes would vote; at most {VOTERS_MAX} can, demote or remove one first")));
     }
     let reached = members
         .iter()

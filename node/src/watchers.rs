@@ -21,11 +21,7 @@ impl Watchers {
         let mut by_task = self.by_task.lock();
         let (notify, watchers) = by_task.entry(task).or_default();
         *watchers += 1;
-        TaskWatcher {
-            watchers: self.clone(),
-            task,
-            notify: notify.clone(),
-        }
+        TaskWatcher { watchers: self.clone(), task, notify: notify.clone() }
     }
 
     /// Whether a task has a watcher on this node.
@@ -40,10 +36,7 @@ impl Watchers {
 
     /// Notifies all watchers, because effects were missed.
     pub(crate) fn notify_all(&self) {
-        self.by_task
-            .lock()
-            .values()
-            .for_each(|(notify, _)| notify.notify_waiters());
+        self.by_task.lock().values().for_each(|(notify, _)| notify.notify_waiters());
         self.access.send_modify(|changes| *changes += 1);
     }
 
@@ -109,10 +102,8 @@ mod tests {
         {
             let mut changed = pin!(watch.changed());
             changed.as_mut().enable();
-            watchers.notify(&[
-                LeaderHint::TaskChanged { task: TaskId(2) },
-                LeaderHint::TaskChanged { task: TaskId(1) },
-            ]);
+            watchers
+                .notify(&[LeaderHint::TaskChanged { task: TaskId(2) }, LeaderHint::TaskChanged { task: TaskId(1) }]);
             changed.await;
         }
         drop(other);

@@ -83,12 +83,7 @@ impl Action {
             let problem = format!("has {} bytes, at most {most}; pass a reference instead", bytes.len());
             return Err(Rejection::invalid("action", problem));
         }
-        Ok(EncodedAction {
-            queue,
-            delivery,
-            site,
-            bytes,
-        })
+        Ok(EncodedAction { queue, delivery, site, bytes })
     }
 
     /// Decodes an action.
@@ -120,20 +115,14 @@ fn collect_secret_names<'a>(
     values: &'a BTreeMap<String, SecretRef>,
     input: Option<&'a SecretRef>,
 ) -> BTreeSet<&'a str> {
-    values
-        .values()
-        .chain(input)
-        .map(|secret| secret.name.as_str())
-        .collect()
+    values.values().chain(input).map(|secret| secret.name.as_str()).collect()
 }
 
 /// Calls `decide` with what an action does, as the rules of a namespace see it:
 /// `with_action_summary(&action, |activity| rules.check(namespace, activity))`.
 pub fn with_action_summary<T>(action: &Action, decide: impl FnOnce(ActionSummary<'_>) -> T) -> T {
     match action {
-        Action::Command(action) => decide(ActionSummary::Command {
-            user: action.user.as_deref(),
-        }),
+        Action::Command(action) => decide(ActionSummary::Command { user: action.user.as_deref() }),
         Action::Http(action) => {
             // Only the parser of the HTTP client knows which address `http://0x7f.1` means.
             let url = Url::parse(&action.url).ok();
@@ -162,19 +151,14 @@ fn check_secret_refs(
 ) -> Result<(), Rejection> {
     const SECRET_INPUT_FIELD: &str = "action.secret_input";
     if input.is_some() && !plain.is_empty() {
-        return Err(Rejection::invalid(
-            SECRET_INPUT_FIELD,
-            "is given together with a text; leave one of them out",
-        ));
+        return Err(Rejection::invalid(SECRET_INPUT_FIELD, "is given together with a text; leave one of them out"));
     }
     let count = collect_secret_names(values, input).len();
     if count > SECRETS_MAX {
         let problem = format!("{count} secrets given, at most {SECRETS_MAX}");
         return Err(Rejection::invalid(field, problem));
     }
-    values
-        .values()
-        .try_for_each(|secret| validate_name(field, &secret.name))?;
+    values.values().try_for_each(|secret| validate_name(field, &secret.name))?;
     input.map_or(Ok(()), |secret| validate_name(SECRET_INPUT_FIELD, &secret.name))
 }
 
@@ -214,10 +198,7 @@ fn check_header(field: &str, name: &str, value: &str) -> Result<(), Rejection> {
 
 fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     if action.argv.first().is_none_or(String::is_empty) {
-        return Err(Rejection::invalid(
-            "action.command",
-            "is empty; expected a program and its arguments",
-        ));
+        return Err(Rejection::invalid("action.command", "is empty; expected a program and its arguments"));
     }
     if action.argv.iter().any(|arg| arg.contains('\0')) {
         return Err(Rejection::invalid("action.command", "contains a zero byte"));
@@ -225,15 +206,8 @@ fn check_command(action: &mut CommandAction) -> Result<(), Rejection> {
     check_environment(&action.env, &action.secret_env)?;
     let input = action.secret_input.as_ref();
     check_secret_refs("action.secret_env", &action.secret_env, input, &action.stdin)?;
-    if let Some(dir) = action
-        .dir
-        .as_ref()
-        .filter(|dir| !dir.starts_with('/') || dir.contains('\0'))
-    {
-        return Err(Rejection::invalid(
-            "action.dir",
-            format!("{dir:?} is not an absolute path"),
-        ));
+    if let Some(dir) = action.dir.as_ref().filter(|dir| !dir.starts_with('/') || dir.contains('\0')) {
+        return Err(Rejection::invalid("action.dir", format!("{dir:?} is not an absolute path")));
     }
     let is_user = |user: &&String| {
         (1..=limits::USER_NAME_BYTES_MAX).contains(&user.len())
@@ -275,10 +249,7 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     }
     if !METHODS.contains(&action.method.as_str()) {
         let (method, known) = (truncate_for_message(&action.method), METHODS.join(", "));
-        return Err(Rejection::invalid(
-            "action.http",
-            format!("{method:?} is not one of {known}"),
-        ));
+        return Err(Rejection::invalid("action.http", format!("{method:?} is not one of {known}")));
     }
     if !is_http_url(&action.url) {
         let url = truncate_for_message(&action.url);
@@ -291,21 +262,9 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     let field = "action.secret_header";
     let mut secret_headers = action.secret_headers.iter();
     secret_headers.try_for_each(|(name, secret)| check_header(field, name, &secret.prefix))?;
-    check_secret_refs(
-        field,
-        &action.secret_headers,
-        action.secret_input.as_ref(),
-        &action.body,
-    )?;
-    if let Some(bad) = action
-        .success_statuses
-        .iter()
-        .find(|status| !(100..=599).contains(*status))
-    {
-        return Err(Rejection::invalid(
-            "action.http_status",
-            format!("{bad} is not an HTTP status"),
-        ));
+    check_secret_refs(field, &action.secret_headers, action.secret_input.as_ref(), &action.body)?;
+    if let Some(bad) = action.success_statuses.iter().find(|status| !(100..=599).contains(*status)) {
+        return Err(Rejection::invalid("action.http_status", format!("{bad} is not an HTTP status")));
     }
     match action.timeout_ms.get_or_insert(HTTP_TIMEOUT_MS_DEFAULT) {
         0 => return Err(Rejection::invalid("action.http_timeout", "is 0; expected at least 1")),
@@ -337,9 +296,7 @@ fn check_expect_pattern(field: &str, text: &str) -> Result<(), Rejection> {
         let problem = format!("has {size} bytes; expected a regular expression of 1 to {most}, for example ok|done");
         return Err(Rejection::invalid(field, problem));
     }
-    compile_pattern(text)
-        .map(|_| ())
-        .map_err(|problem| Rejection::invalid(field, problem))
+    compile_pattern(text).map(|_| ()).map_err(|problem| Rejection::invalid(field, problem))
 }
 
 /// Whether a text is a token as HTTP defines it.
@@ -426,28 +383,19 @@ mod tests {
     }
 
     fn check_http(edit: impl Fn(&mut HttpAction)) -> Action {
-        let mut action = HttpAction {
-            url: "http://x".to_owned(),
-            ..HttpAction::default()
-        };
+        let mut action = HttpAction { url: "http://x".to_owned(), ..HttpAction::default() };
         edit(&mut action);
         Action::Http(action)
     }
 
     fn check_command(edit: impl Fn(&mut CommandAction)) -> Action {
-        let mut action = CommandAction {
-            argv: vec!["ls".to_owned()],
-            ..CommandAction::default()
-        };
+        let mut action = CommandAction { argv: vec!["ls".to_owned()], ..CommandAction::default() };
         edit(&mut action);
         Action::Command(action)
     }
 
     fn secret(name: &str) -> SecretRef {
-        SecretRef {
-            name: name.to_owned(),
-            prefix: "Bearer ".to_owned(),
-        }
+        SecretRef { name: name.to_owned(), prefix: "Bearer ".to_owned() }
     }
 
     #[test]
@@ -477,25 +425,14 @@ mod tests {
             ("http://127.1", false),
             ("http://example.org", false),
         ] {
-            assert_eq!(
-                refused(&check_http(|http| http.url = url.to_owned())),
-                expected,
-                "{url}"
-            );
+            assert_eq!(refused(&check_http(|http| http.url = url.to_owned())), expected, "{url}");
         }
-        assert!(refused(
-            &check_command(|command| command.user = Some("root".to_owned()))
-        ));
+        assert!(refused(&check_command(|command| command.user = Some("root".to_owned()))));
         assert!(!refused(&check_command(|_| {})));
-        let rules = NamespaceRules {
-            mail_domains: AllowList::from_names(["b"]),
-            ..NamespaceRules::default()
-        };
+        let rules = NamespaceRules { mail_domains: AllowList::from_names(["b"]), ..NamespaceRules::default() };
         let allowed = |cc| {
-            with_action_summary(&check_mail(&["a@b"], &[cc], None, "s"), |activity| {
-                rules.check("shop", activity)
-            })
-            .is_ok()
+            with_action_summary(&check_mail(&["a@b"], &[cc], None, "s"), |activity| rules.check("shop", activity))
+                .is_ok()
         };
         assert!(allowed("c@b") && !allowed("c@d"));
     }
@@ -513,33 +450,15 @@ mod tests {
             (check_mail(&["a@b"], &[], None, &"s".repeat(999)), "action.mail.subject"),
             (check_http(|http| http.url = "ftp://x".to_owned()), "action.http"),
             (check_http(|http| http.method = "BREW".to_owned()), "action.http"),
-            (
-                check_http(|http| http.success_statuses = vec![99]),
-                "action.http_status",
-            ),
+            (check_http(|http| http.success_statuses = vec![99]), "action.http_status"),
             (check_http(|http| http.timeout_ms = Some(0)), "action.http_timeout"),
             (check_http(|http| http.expect = Some("(".to_owned())), "action.expect"),
-            (
-                check_http(|http| http.headers = vec![Header::default()]),
-                "action.header",
-            ),
+            (check_http(|http| http.headers = vec![Header::default()]), "action.header"),
             (check_command(|command| command.argv.clear()), "action.command"),
-            (
-                check_command(|command| command.dir = Some("x".to_owned())),
-                "action.dir",
-            ),
-            (
-                check_command(|command| command.user = Some("-x".to_owned())),
-                "action.user",
-            ),
-            (
-                check_command(|command| drop(command.env.insert("SCHED_RUN".to_owned(), String::new()))),
-                "action.env",
-            ),
-            (
-                check_command(|command| command.stdin = vec![0; 1 << 16].into()),
-                "action",
-            ),
+            (check_command(|command| command.dir = Some("x".to_owned())), "action.dir"),
+            (check_command(|command| command.user = Some("-x".to_owned())), "action.user"),
+            (check_command(|command| drop(command.env.insert("SCHED_RUN".to_owned(), String::new()))), "action.env"),
+            (check_command(|command| command.stdin = vec![0; 1 << 16].into()), "action"),
             (
                 check_command(|command| {
                     command.env.insert("A".to_owned(), String::new());
@@ -547,10 +466,7 @@ mod tests {
                 }),
                 "action.secret_env",
             ),
-            (
-                check_command(|command| drop(command.secret_env.insert("A".to_owned(), secret("")))),
-                "action.secret_env",
-            ),
+            (check_command(|command| drop(command.secret_env.insert("A".to_owned(), secret("")))), "action.secret_env"),
             (
                 check_command(|command| {
                     let many = (0..=SECRETS_MAX).map(|n| (format!("A{n}"), secret(&n.to_string())));
@@ -568,16 +484,10 @@ mod tests {
                 check_http(|http| drop(http.secret_headers.insert("a b".to_owned(), secret("a")))),
                 "action.secret_header",
             ),
-            (
-                check_http(|http| http.secret_input = Some(secret(""))),
-                "action.secret_input",
-            ),
+            (check_http(|http| http.secret_input = Some(secret(""))), "action.secret_input"),
             (Action::Worker(WorkerAction::default()), "action.queue"),
             (
-                Action::Worker(WorkerAction {
-                    queue: CONTAINER_QUEUE.to_owned(),
-                    ..WorkerAction::default()
-                }),
+                Action::Worker(WorkerAction { queue: CONTAINER_QUEUE.to_owned(), ..WorkerAction::default() }),
                 "action.queue",
             ),
         ] {
@@ -594,10 +504,7 @@ mod tests {
         use DeliveryGuarantee::{AtLeastOnce, AtMostOnce};
         let keyed = |http: &mut HttpAction| {
             http.method = "POST".to_owned();
-            http.headers.push(Header {
-                name: "Idempotency-Key".to_owned(),
-                value: "7".to_owned(),
-            });
+            http.headers.push(Header { name: "Idempotency-Key".to_owned(), value: "7".to_owned() });
         };
         for (action, delivery) in [
             (check_command(|_| {}), AtMostOnce),
@@ -607,11 +514,7 @@ mod tests {
             (check_http(|http| http.method = "POST".to_owned()), AtMostOnce),
             (check_http(keyed), AtLeastOnce),
         ] {
-            assert_eq!(
-                action.clone().check_and_encode().unwrap().delivery,
-                delivery,
-                "{action:?}"
-            );
+            assert_eq!(action.clone().check_and_encode().unwrap().delivery, delivery, "{action:?}");
         }
     }
 

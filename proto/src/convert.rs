@@ -63,11 +63,7 @@ pub fn is_retryable(kind: FailureKind) -> bool {
 
 /// Returns a failure with nothing but a kind and a message, which is cut when it is too long for a header.
 pub fn failure(kind: FailureKind, message: impl Into<String>) -> Failure {
-    Failure {
-        kind: kind.into(),
-        message: truncate_message(message.into()),
-        ..Failure::default()
-    }
+    Failure { kind: kind.into(), message: truncate_message(message.into()), ..Failure::default() }
 }
 
 /// Returns the failure of a node that is not the leader and does not forward the call.
@@ -76,10 +72,7 @@ pub fn not_leader(leader: Option<&str>) -> Failure {
         Some(address) => format!("this node is not the leader; the leader is at {address}"),
         None => "this node is not the leader and knows no leader; an election may be under way".to_owned(),
     };
-    Failure {
-        leader: leader.unwrap_or_default().to_owned(),
-        ..failure(FailureKind::NotLeader, message)
-    }
+    Failure { leader: leader.unwrap_or_default().to_owned(), ..failure(FailureKind::NotLeader, message) }
 }
 
 /// Maps each refusal to its form on the wire.
@@ -133,14 +126,7 @@ pub fn reject_status(refusal: &Rejection) -> Status {
 
 /// Returns the failure that a status carries; `None` when it comes from elsewhere (a proxy, the transport, another service).
 pub fn failure_from_status(status: &Status) -> Option<Failure> {
-    let failure = Failure::decode(
-        status
-            .metadata()
-            .get_bin(metadata::FAILURE_TRAILER_KEY)?
-            .to_bytes()
-            .ok()?,
-    )
-    .ok()?;
+    let failure = Failure::decode(status.metadata().get_bin(metadata::FAILURE_TRAILER_KEY)?.to_bytes().ok()?).ok()?;
     let kind = failure.kind();
     (kind != FailureKind::Unspecified && grpc_code(kind) == status.code()).then_some(failure)
 }

@@ -12,11 +12,7 @@ pub mod rpc;
 mod secret;
 
 /// Generated modules, nested like their packages, because they refer to each other that way.
-#[allow(
-    missing_docs,
-    clippy::large_enum_variant,
-    reason = "generated; the .proto files carry the documentation"
-)]
+#[allow(missing_docs, clippy::large_enum_variant, reason = "generated; the .proto files carry the documentation")]
 mod sched {
     pub mod v1 {
         tonic::include_proto!("sched.v1");
@@ -43,10 +39,7 @@ pub use sched::worker::v1 as worker;
 impl v1::Param {
     /// Returns a pair of a name and a value.
     pub fn new(key: impl Into<String>, value: impl Into<String>) -> Self {
-        Self {
-            key: key.into(),
-            value: value.into(),
-        }
+        Self { key: key.into(), value: value.into() }
     }
 }
 

@@ -79,18 +79,7 @@ mod tests {
         for good in ["127.0.0.1:7400", "node-1.sched:7400", "[::1]:7400", "localhost:1"] {
             assert!(is_address(good), "{good}");
         }
-        for bad in [
-            "",
-            ":1",
-            "host",
-            "host:",
-            "host:0",
-            "host:65536",
-            "a b:1",
-            "http://a:1",
-            "a/b:1",
-            "a@b:1",
-        ] {
+        for bad in ["", ":1", "host", "host:", "host:0", "host:65536", "a b:1", "http://a:1", "a/b:1", "a@b:1"] {
             assert!(!is_address(bad), "{bad}");
         }
         assert!(!is_address(&format!("{}:1", "a".repeat(300))));

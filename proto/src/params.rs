@@ -62,20 +62,14 @@ fn check_declaration(field: &str, spec: &ParamSpec) -> Result<(), Rejection> {
     let invalid = |part: &str, problem: String| Rejection::invalid(format!("{field}.{part}"), problem);
     validate_text(&format!("{field}.help"), &spec.help)?;
     if spec.choices.len() > CHOICES_MAX {
-        return Err(invalid(
-            "choices",
-            format!("{} given, at most {CHOICES_MAX}", spec.choices.len()),
-        ));
+        return Err(invalid("choices", format!("{} given, at most {CHOICES_MAX}", spec.choices.len())));
     }
     for choice in &spec.choices {
         validate_name(&format!("{field}.choices"), choice)?;
     }
     if let Some(pattern) = &spec.pattern {
         if !spec.choices.is_empty() {
-            return Err(invalid(
-                "pattern",
-                "is given together with choices; leave one of them out".to_owned(),
-            ));
+            return Err(invalid("pattern", "is given together with choices; leave one of them out".to_owned()));
         }
         validate_name(&format!("{field}.pattern"), pattern)?;
         compile_value_pattern(pattern).map_err(|problem| invalid("pattern", problem))?;
@@ -93,10 +87,9 @@ fn check_value(spec: &ParamSpec, value: &String) -> Result<(), String> {
         (None, []) if value.starts_with('-') => {
             Err("the value begins with -, like an option; only choices or a pattern can allow that".to_owned())
         }
-        (None, choices @ [_, ..]) if !choices.contains(value) => Err(format!(
-            "the value is not one of {}",
-            truncate_for_message(&choices.join(", "))
-        )),
+        (None, choices @ [_, ..]) if !choices.contains(value) => {
+            Err(format!("the value is not one of {}", truncate_for_message(&choices.join(", "))))
+        }
         _ => Ok(()),
     }
 }
@@ -151,10 +144,7 @@ fn describe_unknown(declared: &ParamSpecs, name: &str) -> String {
 /// Replaces the placeholders that stand in allowed places.
 fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejection> {
     let mut action = Action::decode(&task.action.bytes)?;
-    let mut filler = Filler {
-        values,
-        names: Vec::new(),
-    };
+    let mut filler = Filler { values, names: Vec::new() };
     match &mut action {
         Action::Command(command) => {
             filler.fill_texts(command.argv.iter_mut().skip(1));
@@ -169,10 +159,7 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
         }
         Action::Http(http) => {
             filler.fill_query(&mut http.url);
-            let headers = http
-                .headers
-                .iter_mut()
-                .filter(|header| !header.name.eq_ignore_ascii_case("host"));
+            let headers = http.headers.iter_mut().filter(|header| !header.name.eq_ignore_ascii_case("host"));
             filler.fill_texts(headers.map(|header| &mut header.value));
             filler.fill_content(&mut http.body);
         }
@@ -214,9 +201,7 @@ struct Filler<'a> {
 impl<'a> Filler<'a> {
     /// Returns the value for a text that is exactly one placeholder.
     fn value_for(&mut self, text: &[u8]) -> Option<&'a str> {
-        let found = PLACEHOLDER
-            .captures(text)
-            .filter(|found| found[0].len() == text.len())?;
+        let found = PLACEHOLDER.captures(text).filter(|found| found[0].len() == text.len())?;
         self.names.push(String::from_utf8_lossy(&found[1]).into_owned());
         let (_, value) = self.values.iter().find(|(name, _)| name.as_bytes() == &found[1])?;
         (self.names.len() <= PLACEHOLDERS_MAX).then_some(value)
@@ -257,10 +242,7 @@ impl<'a> Filler<'a> {
             let filled = STRING.replace_all(content, |found: &regex::bytes::Captures<'_>| {
                 let is_key = found.get(2).is_some();
                 let value = if is_key { None } else { self.value_for(&found[1]) };
-                value.map_or_else(
-                    || found[0].to_vec(),
-                    |value| serde_json::Value::from(value).to_string().into_bytes(),
-                )
+                value.map_or_else(|| found[0].to_vec(), |value| serde_json::Value::from(value).to_string().into_bytes())
             });
             *content = filled.into_owned().into();
         }

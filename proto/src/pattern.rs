@@ -26,11 +26,8 @@ pub(crate) fn compile_value_pattern(text: &str) -> Result<Regex, String> {
 
 /// Compiles `expression`. An error shows the `text` that the user wrote.
 fn compile(text: &str, expression: &str, bytes_max: usize) -> Result<Regex, String> {
-    let compiled = RegexBuilder::new(expression)
-        .nest_limit(NESTING_MAX)
-        .size_limit(bytes_max)
-        .dfa_size_limit(bytes_max)
-        .build();
+    let compiled =
+        RegexBuilder::new(expression).nest_limit(NESTING_MAX).size_limit(bytes_max).dfa_size_limit(bytes_max).build();
     compiled.map_err(|error| {
         // The library draws a picture over several lines; its last one says what is wrong.
         let whole = error.to_string();
@@ -51,10 +48,7 @@ mod tests {
         let nested = format!("{}a{}", "(".repeat(33), ")".repeat(33));
         for bad in ["(", "a{1000}{1000}", "[z-a]", &nested] {
             let problem = compile_pattern(bad).expect_err(bad);
-            assert!(
-                problem.contains(bad) && problem.contains("ok|done") && !problem.contains('\n'),
-                "{problem}"
-            );
+            assert!(problem.contains(bad) && problem.contains("ok|done") && !problem.contains('\n'), "{problem}");
         }
     }
 }

@@ -49,10 +49,7 @@ fn redact_values(action: &mut Action) {
         }
         Action::Http(action) => {
             action.url = redact_url(&action.url);
-            action
-                .headers
-                .iter_mut()
-                .for_each(|header| redact_text(&mut header.value));
+            action.headers.iter_mut().for_each(|header| redact_text(&mut header.value));
             redact_bytes(&mut action.body);
         }
         Action::Sample(action) => redact_bytes(&mut action.payload),
@@ -175,16 +172,11 @@ mod tests {
     fn refusal(task: &v1::TaskSpec) -> Option<String> {
         let action = task.action.as_ref().and_then(|action| action.kind.as_ref()).unwrap();
         let policy = PolicySpec::parse(task.policy.iter().map(|param| (&param.key, &param.value))).unwrap();
-        check_not_redacted(action, &policy)
-            .err()
-            .map(|reject| reject.to_string())
+        check_not_redacted(action, &policy).err().map(|reject| reject.to_string())
     }
 
     fn task(action: Action) -> v1::TaskSpec {
-        v1::TaskSpec {
-            action: Some(v1::Action { kind: Some(action) }),
-            ..v1::TaskSpec::default()
-        }
+        v1::TaskSpec { action: Some(v1::Action { kind: Some(action) }), ..v1::TaskSpec::default() }
     }
 
     fn env() -> std::collections::BTreeMap<String, String> {
@@ -194,10 +186,7 @@ mod tests {
     #[test]
     fn redacted_values_are_refused_when_resubmitted() {
         let http = |edit: fn(&mut HttpAction)| {
-            let mut action = HttpAction {
-                url: "https://example.org/".to_owned(),
-                ..HttpAction::default()
-            };
+            let mut action = HttpAction { url: "https://example.org/".to_owned(), ..HttpAction::default() };
             edit(&mut action);
             task(Action::Http(action))
         };
@@ -208,81 +197,42 @@ mod tests {
         let job = r#"{"spec":{"template":{"spec":{"containers":[{"image":"alpine","name":"a"}]}}}}"#;
         for (mut task, expected) in [
             (
-                task(Action::Command(CommandAction {
-                    env: env(),
-                    ..CommandAction::default()
-                })),
+                task(Action::Command(CommandAction { env: env(), ..CommandAction::default() })),
                 "action.env: the value of \"A\" is hidden",
             ),
             (
-                task(Action::Command(CommandAction {
-                    stdin: "text".into(),
-                    ..CommandAction::default()
-                })),
+                task(Action::Command(CommandAction { stdin: "text".into(), ..CommandAction::default() })),
                 "action.stdin: the value is hidden",
             ),
             (
                 http(|http| {
-                    http.headers.push(Header {
-                        name: "authorization".to_owned(),
-                        value: "key".to_owned(),
-                    });
+                    http.headers.push(Header { name: "authorization".to_owned(), value: "key".to_owned() });
                 }),
                 "action.header: the value of \"authorization\" is hidden",
             ),
-            (
-                http(|http| http.body = "text".into()),
-                "action.body: the value is hidden",
-            ),
-            (
-                http(|http| http.url = "https://ann:key@example.org/".to_owned()),
-                "action.http: the password is hidden",
-            ),
+            (http(|http| http.body = "text".into()), "action.body: the value is hidden"),
+            (http(|http| http.url = "https://ann:key@example.org/".to_owned()), "action.http: the password is hidden"),
             (
                 http(|http| http.url = "https://example.org/?from=https://ann:key@example.com/".to_owned()),
                 "action.http: the query is hidden",
             ),
+            (http(|http| http.url = "https://ann:k'ey@example.org/".to_owned()), "action.http: the password is hidden"),
+            (http(|http| http.url = "https://key@example.org/".to_owned()), "action.http: the password is hidden"),
             (
-                http(|http| http.url = "https://ann:k'ey@example.org/".to_owned()),
-                "action.http: the password is hidden",
-            ),
-            (
-                http(|http| http.url = "https://key@example.org/".to_owned()),
-                "action.http: the password is hidden",
-            ),
-            (
-                task(Action::Sample(SampleAction {
-                    payload: "text".into(),
-                    ..SampleAction::default()
-                })),
+                task(Action::Sample(SampleAction { payload: "text".into(), ..SampleAction::default() })),
                 "action.sample: the value is hidden",
             ),
             (
-                task(Action::Worker(WorkerAction {
-                    payload: "text".into(),
-                    ..WorkerAction::default()
-                })),
+                task(Action::Worker(WorkerAction { payload: "text".into(), ..WorkerAction::default() })),
                 "action.payload: the value is hidden",
             ),
             (
-                task(Action::Container(ContainerAction {
-                    env: env(),
-                    ..ContainerAction::default()
-                })),
+                task(Action::Container(ContainerAction { env: env(), ..ContainerAction::default() })),
                 "action.env: the value of \"A\" is hidden",
             ),
-            (
-                task(Action::Kubernetes(KubernetesAction { job: job.into() })),
-                "action.kubernetes: the Job is hidden",
-            ),
-            (
-                policy("notify", "https://example.org/hook"),
-                "policy.notify: the address is hidden",
-            ),
-            (
-                policy("heartbeat_url", "https://example.org/ping"),
-                "policy.heartbeat_url: the address is hidden",
-            ),
+            (task(Action::Kubernetes(KubernetesAction { job: job.into() })), "action.kubernetes: the Job is hidden"),
+            (policy("notify", "https://example.org/hook"), "policy.notify: the address is hidden"),
+            (policy("heartbeat_url", "https://example.org/ping"), "policy.heartbeat_url: the address is hidden"),
         ] {
             assert_eq!(refusal(&task), None, "{task:?}");
             redact(&mut task);
@@ -303,12 +253,7 @@ mod tests {
     fn redacted_parameters_are_refused() {
         let params = |value: &str| [("key".to_owned(), value.to_owned())];
         assert!(check_params_not_redacted(&params("large")).is_ok());
-        let refusal = check_params_not_redacted(&params(REDACTED_VALUE))
-            .unwrap_err()
-            .to_string();
-        assert!(
-            refusal.starts_with("params: the value of \"key\" is hidden"),
-            "{refusal}"
-        );
+        let refusal = check_params_not_redacted(&params(REDACTED_VALUE)).unwrap_err().to_string();
+        assert!(refusal.starts_with("params: the value of \"key\" is hidden"), "{refusal}");
     }
 }

@@ -107,11 +107,7 @@ impl PagedRpc for v1::ListTokensRequest {
     }
 
     fn split_page(reply: v1::ListTokensReply) -> (Vec<v1::AccessToken>, String) {
-        let last = reply
-            .tokens
-            .last()
-            .filter(|_| reply.more)
-            .map(|token| token.id.to_string());
+        let last = reply.tokens.last().filter(|_| reply.more).map(|token| token.id.to_string());
         (reply.tokens, last.unwrap_or_default())
     }
 }
@@ -160,9 +156,7 @@ where
     /// The node refuses, or the connection fails.
     pub async fn stream<R: Rpc>(mut self, request: Request<R>) -> Result<Response<Streaming<R::Reply>>, Status> {
         self.wait_until_ready().await?;
-        self.0
-            .server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default())
-            .await
+        self.0.server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default()).await
     }
 
     async fn wait_until_ready(&mut self) -> Result<(), Status> {

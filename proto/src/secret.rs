@@ -21,9 +21,7 @@ impl fmt::Debug for worker::Run {
 
 impl fmt::Debug for v1::SetProviderRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SetProviderRequest")
-            .field("provider", &self.provider)
-            .finish_non_exhaustive()
+        f.debug_struct("SetProviderRequest").field("provider", &self.provider).finish_non_exhaustive()
     }
 }
 
@@ -38,17 +36,13 @@ impl fmt::Debug for v1::SetSecretRequest {
 
 impl fmt::Debug for v1::SetChannelRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("SetChannelRequest")
-            .field("name", &self.name)
-            .finish_non_exhaustive()
+        f.debug_struct("SetChannelRequest").field("name", &self.name).finish_non_exhaustive()
     }
 }
 
 impl fmt::Debug for v1::BackupRequest {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("BackupRequest")
-            .field("without_key", &self.without_key)
-            .finish_non_exhaustive()
+        f.debug_struct("BackupRequest").field("without_key", &self.without_key).finish_non_exhaustive()
     }
 }
 
@@ -58,14 +52,9 @@ mod tests {
 
     #[test]
     fn values_do_not_appear_in_debug_output() {
-        let run = worker::Run {
-            secrets: [("db-password".to_owned(), "canary".into())].into(),
-            ..worker::Run::default()
-        };
-        let message = worker::ToWorker {
-            runs: vec![run],
-            ..worker::ToWorker::default()
-        };
+        let run =
+            worker::Run { secrets: [("db-password".to_owned(), "canary".into())].into(), ..worker::Run::default() };
+        let message = worker::ToWorker { runs: vec![run], ..worker::ToWorker::default() };
         let request = v1::SetSecretRequest {
             name: "db-password".to_owned(),
             value: "canary".into(),

@@ -121,9 +121,7 @@ pub(crate) async fn run(core: Arc<RaftGroup>) {
         }
         Err(error) => {
             tracing::error!(node = core.node, %error, "cluster bootstrap failed");
-            core.bootstrap.send_replace(BootstrapState::Failed {
-                reason: error.to_string(),
-            });
+            core.bootstrap.send_replace(BootstrapState::Failed { reason: error.to_string() });
         }
     }
 }
@@ -255,16 +253,9 @@ async fn query_member(core: &RaftGroup, address: &str, to: u64) -> Result<HelloR
 
 /// Asks the node at an address for its id and cluster. It refuses if `to` is neither 0 nor its id, and must have the key of that member.
 pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
-    let mut client = core
-        .peers
-        .dial(address, core.member_key(to))
-        .map_err(|e| e.to_string())?;
+    let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
     let cluster = core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default();
-    let request = HelloRequest {
-        from: core.node,
-        cluster: cluster.into(),
-        to,
-    };
+    let request = HelloRequest { from: core.node, cluster: cluster.into(), to };
     match tokio::time::timeout(HELLO_TIMEOUT, client.hello(request)).await {
         Ok(Ok(reply)) => Ok(reply.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => {
@@ -407,22 +398,12 @@ async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Res
         return Ok(());
     }
     let members = agreement.members.clone();
-    tracing::info!(
-        node = core.node,
-        members = members.len(),
-        "writing the first membership"
-    );
-    core.raft
-        .initialize(members)
-        .await
-        .map_err(|e| RaftError::Bootstrap(e.to_string()))
+    tracing::info!(node = core.node, members = members.len(), "writing the first membership");
+    core.raft.initialize(members).await.map_err(|e| RaftError::Bootstrap(e.to_string()))
 }
 
 async fn is_initialized(core: &RaftGroup) -> Result<bool, RaftError> {
-    core.raft
-        .is_initialized()
-        .await
-        .map_err(|e| RaftError::Stopped(e.to_string()))
+    core.raft.is_initialized().await.map_err(|e| RaftError::Stopped(e.to_string()))
 }
 
 /// Waits until the log holds a membership, and records this in the agreement.
@@ -434,13 +415,7 @@ async fn wait_initialized(core: &RaftGroup) -> Result<(), RaftError> {
     if agreement.begun {
         return Ok(());
     }
-    save(
-        core,
-        BootstrapAgreement {
-            begun: true,
-            ..agreement
-        },
-    )
+    save(core, BootstrapAgreement { begun: true, ..agreement })
 }
 
 fn log_waiting_for_members(core: &RaftGroup, round: u32, waiting: Vec<String>) {
@@ -461,14 +436,8 @@ mod tests {
     use sched_trust::KeyHash;
 
     fn member_addresses(nodes: &[(u64, &str)]) -> BTreeMap<u64, MemberInfo> {
-        let addresses = |address: &str| MemberInfo {
-            peer_address: address.to_owned(),
-            ..MemberInfo::default()
-        };
-        nodes
-            .iter()
-            .map(|(node, address)| (*node, addresses(address)))
-            .collect()
+        let addresses = |address: &str| MemberInfo { peer_address: address.to_owned(), ..MemberInfo::default() };
+        nodes.iter().map(|(node, address)| (*node, addresses(address))).collect()
     }
 
     #[test]
@@ -479,10 +448,7 @@ mod tests {
         other.begun = true;
         assert_eq!(one.cluster_id(), other.cluster_id());
         for different in [&[(1, "a:1"), (3, "b:1")][..], &[(1, "a:1"), (2, "c:1")], &[(1, "a:1")]] {
-            assert_ne!(
-                one.cluster_id(),
-                BootstrapAgreement::new(member_addresses(different)).cluster_id()
-            );
+            assert_ne!(one.cluster_id(), BootstrapAgreement::new(member_addresses(different)).cluster_id());
         }
         other.members.entry(1).or_default().key = KeyHash([7; 32]);
         assert_ne!(one.cluster_id(), other.cluster_id());
@@ -500,22 +466,10 @@ mod tests {
         let good = build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).unwrap();
         let again = build_agreement(2, &[(&a, reply(1, &good.cluster_id())), (&b, reply(2, &[]))]).unwrap();
         assert_eq!(good, again);
-        assert!(
-            build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(1, &[]))]).is_err(),
-            "one node twice"
-        );
-        assert!(
-            build_agreement(3, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).is_err(),
-            "not this node"
-        );
-        assert!(
-            build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[7; 16]))]).is_err(),
-            "others agreed on"
-        );
-        let without_key = HelloReply {
-            key: vec![7; 31].into(),
-            ..reply(2, &[])
-        };
+        assert!(build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(1, &[]))]).is_err(), "one node twice");
+        assert!(build_agreement(3, &[(&a, reply(1, &[])), (&b, reply(2, &[]))]).is_err(), "not this node");
+        assert!(build_agreement(1, &[(&a, reply(1, &[])), (&b, reply(2, &[7; 16]))]).is_err(), "others agreed on");
+        let without_key = HelloReply { key: vec![7; 31].into(), ..reply(2, &[]) };
         assert!(build_agreement(1, &[(&a, reply(1, &[])), (&b, without_key)]).is_err());
     }
 
@@ -535,18 +489,9 @@ mod tests {
             cluster: of.to_vec().into(),
             ..HelloReply::default()
         };
-        assert!(matches!(
-            check_same_agreement(1, &cluster, &reply(1, &cluster, &[])),
-            Ok(false)
-        ));
-        assert!(matches!(
-            check_same_agreement(1, &cluster, &reply(1, &[], &cluster)),
-            Ok(true)
-        ));
-        assert!(matches!(
-            check_same_agreement(1, &cluster, &reply(1, &[], &[])),
-            Err(BootstrapError::Temporary(_))
-        ));
+        assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &cluster, &[])), Ok(false)));
+        assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &[], &cluster)), Ok(true)));
+        assert!(matches!(check_same_agreement(1, &cluster, &reply(1, &[], &[])), Err(BootstrapError::Temporary(_))));
         assert!(matches!(
             check_same_agreement(1, &cluster, &reply(2, &cluster, &[])),
             Err(BootstrapError::Permanent(_))

@@ -87,19 +87,14 @@ impl RaftGroup {
 
     /// Returns the names and addresses of all members.
     pub(crate) fn member_addresses(&self) -> BTreeMap<u64, MemberInfo> {
-        self.membership()
-            .nodes()
-            .map(|(node, addresses)| (*node, addresses.clone()))
-            .collect()
+        self.membership().nodes().map(|(node, addresses)| (*node, addresses.clone())).collect()
     }
 
     /// Whether a committed membership lacks this node. Reliable only on a leader that a quorum has just confirmed.
     pub(crate) fn is_removed(&self, node: u64) -> bool {
         let committed = self.raft.metrics().borrow_watched().cluster_committed;
         let membership = self.membership();
-        let is_committed = membership
-            .log_id()
-            .is_some_and(|at| committed.is_some_and(|end| at <= end));
+        let is_committed = membership.log_id().is_some_and(|at| committed.is_some_and(|end| at <= end));
         is_committed && membership.get_node(&node).is_none()
     }
 
@@ -131,9 +126,7 @@ impl RaftGroup {
     /// no member.
     pub(crate) fn is_membership_current(&self) -> bool {
         let own = self.own_addresses();
-        self.member_addresses()
-            .get(&self.node)
-            .is_none_or(|known| *known == own)
+        self.member_addresses().get(&self.node).is_none_or(|known| *known == own)
     }
 
     /// Returns the leader known to this node.

@@ -182,9 +182,7 @@ impl ElectionTimers {
     /// Whether the lease of a leader runs.
     pub(crate) fn has_leader(&self) -> bool {
         let state = self.current_state();
-        state
-            .silence
-            .is_some_and(|silence| silence < self.spread.end * state.factor)
+        state.silence.is_some_and(|silence| silence < self.spread.end * state.factor)
     }
 
     /// Whether this node would help with a new election.
@@ -304,10 +302,7 @@ fn election_status(core: &RaftGroup) -> (ServerState, bool, bool) {
     let metrics = core.raft.server_metrics();
     let metrics = metrics.borrow_watched();
     let (effective, committed) = (&metrics.membership_config, &metrics.committed_membership_config);
-    let may_lead = effective
-        .voter_ids()
-        .chain(committed.voter_ids())
-        .any(|voter| voter == core.node);
+    let may_lead = effective.voter_ids().chain(committed.voter_ids()).any(|voter| voter == core.node);
     (metrics.state, effective.voter_ids().eq([core.node]), may_lead)
 }
 
@@ -326,10 +321,7 @@ async fn pre_vote(core: &RaftGroup, term: u64) -> Option<u64> {
     let mut answers: FuturesUnordered<_> = others.filter_map(ask).collect();
     let mut granted = BTreeSet::from([core.node]);
     let groups = membership.membership().get_joint_config();
-    while !groups
-        .iter()
-        .all(|voters| 2 * voters.intersection(&granted).count() > voters.len())
-    {
+    while !groups.iter().all(|voters| 2 * voters.intersection(&granted).count() > voters.len()) {
         if let (voter, Ok(answer)) = answers.next().await?
             && answer.vote_granted
         {
@@ -382,10 +374,7 @@ mod tests {
         assert!(timers.has_leader());
         advance_while_running(&timers, ms(300)).await;
         assert!(timers.may_join_election());
-        assert_eq!(
-            (timers.time_until_election(0), timers.time_until_election(512)),
-            (ms(0), ms(125))
-        );
+        assert_eq!((timers.time_until_election(0), timers.time_until_election(512)), (ms(0), ms(125)));
     }
 
     #[tokio::test(start_paused = true)]
@@ -440,10 +429,7 @@ mod tests {
         };
         timers.track_vote_write(new_vote(2, 2, false), write).await;
         advance_while_running(&timers, ms(1900)).await;
-        assert!(
-            !timers.may_join_election() && !timers.time_until_election(0).is_zero(),
-            "the others write, too"
-        );
+        assert!(!timers.may_join_election() && !timers.time_until_election(0).is_zero(), "the others write, too");
         advance_while_running(&timers, ms(200)).await;
         assert!(timers.may_join_election() && timers.time_until_election(0).is_zero());
     }

@@ -80,27 +80,18 @@ async fn request_keys(
 ) -> Result<EnrollResponse, EnrollError> {
     let endpoint = sched_trust::endpoint(address, trusted, Some(certificate), DIAL_TIMEOUT);
     let endpoint = endpoint.map_err(|e| refused_error(address, e.to_string()))?;
-    let channel = endpoint
-        .connect()
-        .await
-        .map_err(|e| match UntrustedServerError::find_in_error_chain(&e) {
-            Some(reason) => refused_error(address, reason.to_string()),
-            None => unavailable_error(address, &root_cause(&e)),
-        })?;
-    let request = EnterRequest {
-        token: token.to_owned(),
-    };
+    let channel = endpoint.connect().await.map_err(|e| match UntrustedServerError::find_in_error_chain(&e) {
+        Some(reason) => refused_error(address, reason.to_string()),
+        None => unavailable_error(address, &root_cause(&e)),
+    })?;
+    let request = EnterRequest { token: token.to_owned() };
     let mut client = EntranceClient::new(channel);
     let reply = tokio::time::timeout(CALL_TIMEOUT, client.enter(request)).await;
     let reply = reply.map_err(|_| unavailable_error(address, "no answer in time"))?;
-    match reply
-        .map_err(|status| status_to_error(address, &status))?
-        .into_inner()
-        .outcome
-    {
-        Some(Outcome::Keys(ClusterKeys { keys })) => Ok(EnrollResponse::Keys(
-            keys.into_iter().map(|key| (key.epoch, key.pem)).collect(),
-        )),
+    match reply.map_err(|status| status_to_error(address, &status))?.into_inner().outcome {
+        Some(Outcome::Keys(ClusterKeys { keys })) => {
+            Ok(EnrollResponse::Keys(keys.into_iter().map(|key| (key.epoch, key.pem)).collect()))
+        }
         Some(Outcome::NotLeader(NotLeader { leader: Some(leader) })) => Ok(EnrollResponse::Leader(leader.peer_address)),
         Some(Outcome::NotLeader(NotLeader { leader: None })) => {
             Err(unavailable_error(address, "no leader is known there"))
@@ -130,10 +121,7 @@ fn refused_error(address: &str, problem: String) -> EnrollError {
 }
 
 fn unavailable_error(address: &str, problem: &str) -> EnrollError {
-    EnrollError::Unavailable {
-        address: address.to_owned(),
-        problem: problem.to_owned(),
-    }
+    EnrollError::Unavailable { address: address.to_owned(), problem: problem.to_owned() }
 }
 
 /// Returns the cause of a transport error, which alone says something.

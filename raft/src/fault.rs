@@ -16,12 +16,7 @@ pub(crate) struct FirstFailureCell {
 
 impl FirstFailureCell {
     pub(crate) fn new(node: u64, group: u32, folder: String) -> Self {
-        Self {
-            node,
-            group,
-            folder: folder.into(),
-            first: Arc::new(OnceLock::new()),
-        }
+        Self { node, group, folder: folder.into(), first: Arc::new(OnceLock::new()) }
     }
 
     /// Records the failure if it is the first, and returns it as the [`io::Error`] that openraft expects.
@@ -40,12 +35,6 @@ impl FirstFailureCell {
                 "restart the node; if it stops again, keep the data folder and report a bug".to_owned(),
             ),
         };
-        FatalError {
-            node: self.node,
-            group: self.group,
-            folder: self.folder.to_string(),
-            problem,
-            advice,
-        }
+        FatalError { node: self.node, group: self.group, folder: self.folder.to_string(), problem, advice }
     }
 }

@@ -33,11 +33,7 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the members through which this node joins: those configured for it, or the initial ones.
 fn join_addresses(core: &RaftGroup) -> &[String] {
-    if core.options.join.is_empty() {
-        &core.options.initial_cluster
-    } else {
-        &core.options.join
-    }
+    if core.options.join.is_empty() { &core.options.initial_cluster } else { &core.options.join }
 }
 
 /// Makes this node a member of an existing cluster.
@@ -85,9 +81,7 @@ pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError
                 Ok(MemberStatus::Member) => return Ok(()),
                 Ok(MemberStatus::Removed) => {
                     core.removed.cancel();
-                    return Err(RaftError::Membership(
-                        "this node was removed from the cluster".to_owned(),
-                    ));
+                    return Err(RaftError::Membership("this node was removed from the cluster".to_owned()));
                 }
                 Err(why) => waiting.push(format!("{address}: {why}")),
             }
@@ -212,9 +206,7 @@ async fn add_or_update_member(
         Some(_) => ChangeMembers::SetNodes(BTreeMap::from([(node, addresses)])),
         None if members.len() >= crate::record::MEMBERS_MAX => {
             let max = crate::record::MEMBERS_MAX;
-            return Err(RaftError::Membership(format!(
-                "the cluster already has the maximum of {max} members"
-            )));
+            return Err(RaftError::Membership(format!("the cluster already has the maximum of {max} members")));
         }
         None => ChangeMembers::AddNodes(BTreeMap::from([(node, addresses)])),
     };
@@ -284,11 +276,7 @@ pub(crate) async fn maintain_membership(core: &RaftGroup) {
 /// Asks the other members in turn, until one of them or the leader it names has answered.
 async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> {
     let mut failures = Vec::new();
-    for (_, addresses) in core
-        .member_addresses()
-        .into_iter()
-        .filter(|(node, _)| *node != core.node)
-    {
+    for (_, addresses) in core.member_addresses().into_iter().filter(|(node, _)| *node != core.node) {
         match join_via(core, &addresses.peer_address, JoinKind::Returning).await {
             Ok(status) => return Ok(status),
             Err(why) => failures.push(format!("{}: {why}", addresses.peer_address)),
@@ -307,16 +295,9 @@ pub(crate) async fn change_voters(core: &RaftGroup, voters: &[NodeId], retain: b
     let voters: BTreeSet<u64> = voters.iter().map(|node| node.0).collect();
     let members = core.member_addresses();
     if let Some(unknown) = voters.iter().find(|node| !members.contains_key(node)) {
-        return Err(RaftError::Membership(format!(
-            "node {unknown} is not a member; add it as a learner first"
-        )));
+        return Err(RaftError::Membership(format!("node {unknown} is not a member; add it as a learner first")));
     }
-    commit_change(
-        core,
-        core.raft
-            .change_membership(ChangeMembers::ReplaceAllVoters(voters), retain),
-    )
-    .await
+    commit_change(core, core.raft.change_membership(ChangeMembers::ReplaceAllVoters(voters), retain)).await
 }
 
 /// See [`crate::Replica::remove`].
@@ -328,16 +309,10 @@ pub(crate) async fn remove(core: &RaftGroup, node: NodeId) -> Result<(), RaftErr
     let nodes = BTreeSet::from([node.0]);
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
     if voters == nodes {
-        return Err(RaftError::Membership(format!(
-            "node {node} is the only voter; make another node a voter first"
-        )));
+        return Err(RaftError::Membership(format!("node {node} is the only voter; make another node a voter first")));
     }
     let voter = voters.contains(&node.0);
-    let change = if voter {
-        ChangeMembers::RemoveVoters(nodes)
-    } else {
-        ChangeMembers::RemoveNodes(nodes)
-    };
+    let change = if voter { ChangeMembers::RemoveVoters(nodes) } else { ChangeMembers::RemoveNodes(nodes) };
     commit_change(core, core.raft.change_membership(change, false)).await
 }
 
@@ -352,9 +327,7 @@ async fn wait_for_first_commit(core: &RaftGroup) -> Result<(), RaftError> {
     let mut roles = core.roles.subscribe();
     match roles.wait_for(|role| role.leading || !is_elected(role)).await {
         Ok(role) if role.leading => Ok(()),
-        role => Err(RaftError::NotLeader {
-            leader: role.ok().and_then(|role| role.leader.clone()),
-        }),
+        role => Err(RaftError::NotLeader { leader: role.ok().and_then(|role| role.leader.clone()) }),
     }
 }
 
@@ -369,15 +342,12 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
         done = tokio::time::timeout(CHANGE_TIMEOUT, change) => done,
         () = core.stop.cancelled() => return Err(RaftError::Stopped("shutdown was requested".to_owned())),
     };
-    let done = done.map_err(|_| RaftError::Timeout {
-        what: "membership change",
-        after_ms,
-    })?;
+    let done = done.map_err(|_| RaftError::Timeout { what: "membership change", after_ms })?;
     match done? {
         Ok(_) => Ok(()),
-        Err(CoreError::APIError(ClientWriteError::ForwardToLeader(_))) => Err(RaftError::NotLeader {
-            leader: core.leader().filter(|leader| leader.node.0 != core.node),
-        }),
+        Err(CoreError::APIError(ClientWriteError::ForwardToLeader(_))) => {
+            Err(RaftError::NotLeader { leader: core.leader().filter(|leader| leader.node.0 != core.node) })
+        }
         Err(CoreError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
         Err(CoreError::Fatal(error)) => Err(RaftError::Stopped(error.to_string())),
     }

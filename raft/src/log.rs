@@ -43,13 +43,7 @@ pub(crate) struct Log {
 
 impl Log {
     pub(crate) fn new(store: Arc<dyn LogStore>, faults: FirstFailureCell, timers: Arc<ElectionTimers>) -> Self {
-        Self {
-            store,
-            faults,
-            timers,
-            sizes: EntrySizes::default(),
-            end: watch::Sender::default(),
-        }
+        Self { store, faults, timers, sizes: EntrySizes::default(), end: watch::Sender::default() }
     }
 
     /// Returns the sizes of the entries appended since the start.
@@ -71,10 +65,7 @@ impl Log {
             self.store.read(from, to, READ_BYTES_MAX)
         };
         let records = records.map_err(|e| self.faults.record(e))?;
-        records
-            .into_iter()
-            .map(|(index, record)| self.decode(index, record))
-            .collect()
+        records.into_iter().map(|(index, record)| self.decode(index, record)).collect()
     }
 
     fn decode(&self, index: u64, record: Bytes) -> Result<LogEntry, io::Error> {
@@ -86,8 +77,7 @@ impl Log {
     }
 
     fn damaged_entry_error(&self, index: u64, problem: &dyn std::fmt::Display) -> io::Error {
-        self.faults
-            .record(self.store.damaged_entry_error(index, &problem.to_string()))
+        self.faults.record(self.store.damaged_entry_error(index, &problem.to_string()))
     }
 
     /// Limits `range` to indexes that the log may hold, as a half-open range.
@@ -144,15 +134,9 @@ impl RaftLogStorage<TypeConfig> for Log {
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
         let purged = self.store.last_purged_position().map(|p| to_log_id(&p));
         let last = self.store.last_entry().map_err(|e| self.faults.record(e))?;
-        let last = last
-            .map(|(index, record)| self.decode(index, record))
-            .transpose()?
-            .map(|entry| entry.id());
+        let last = last.map(|(index, record)| self.decode(index, record)).transpose()?.map(|entry| entry.id());
         self.end.send_replace(last.map_or(0, |last| last.index()));
-        Ok(LogState {
-            last_purged_log_id: purged,
-            last_log_id: last.or(purged),
-        })
+        Ok(LogState { last_purged_log_id: purged, last_log_id: last.or(purged) })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -161,10 +145,7 @@ impl RaftLogStorage<TypeConfig> for Log {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let write = async { self.store.save_vote(encode_vote(vote)).await };
-        self.timers
-            .track_vote_write(*vote, write)
-            .await
-            .map_err(|e| self.faults.record(e))
+        self.timers.track_vote_write(*vote, write).await.map_err(|e| self.faults.record(e))
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
@@ -233,11 +214,7 @@ impl EntrySizes {
 
     fn record_truncation(&self, last: Option<u64>) {
         let mut inner = self.0.lock();
-        while inner
-            .sums
-            .back()
-            .is_some_and(|(index, _)| last.is_none_or(|last| *index > last))
-        {
+        while inner.sums.back().is_some_and(|(index, _)| last.is_none_or(|last| *index > last)) {
             inner.sums.pop_back();
         }
     }
@@ -272,10 +249,7 @@ impl EntrySizes {
         };
         let too_much = sum.saturating_sub(bytes);
         let start = inner.sums.partition_point(|(_, s)| *s < too_much);
-        inner
-            .sums
-            .get(start)
-            .map_or(upto, |(index, _)| if too_much == 0 { 0 } else { (*index).min(upto) })
+        inner.sums.get(start).map_or(upto, |(index, _)| if too_much == 0 { 0 } else { (*index).min(upto) })
     }
 }
 
@@ -284,10 +258,7 @@ mod tests {
     use super::*;
 
     fn append(sizes: &EntrySizes, entries: impl IntoIterator<Item = (u64, usize)>) {
-        let records: Vec<(u64, Bytes)> = entries
-            .into_iter()
-            .map(|(i, len)| (i, Bytes::from(vec![0; len])))
-            .collect();
+        let records: Vec<(u64, Bytes)> = entries.into_iter().map(|(i, len)| (i, Bytes::from(vec![0; len]))).collect();
         sizes.record_append(&records);
     }
 

@@ -82,33 +82,19 @@ impl StateMachine {
         board: ApplyPublisher,
         faults: FirstFailureCell,
     ) -> Result<Self, io::Error> {
-        let mut machine = Self {
-            views,
-            snapshots,
-            apply,
-            board,
-            faults,
-            members: Members::default(),
-        };
+        let mut machine = Self { views, snapshots, apply, board, faults, members: Members::default() };
         machine.reload()?;
         Ok(machine)
     }
 
     /// Reads the applied position and the members, at the start and after the tables were replaced.
     fn reload(&mut self) -> Result<Option<LogId>, io::Error> {
-        let applied = self
-            .views
-            .state_store()
-            .applied_state()
-            .map_err(|e| self.faults.record(e))?;
+        let applied = self.views.state_store().applied_state().map_err(|e| self.faults.record(e))?;
         self.members = decode_applied_members(&applied).map_err(|e| self.faults.record(e))?;
         self.publish_removed_members();
         let last = applied.last.as_ref().map(to_log_id);
         if let Some(last) = &last {
-            self.board.applied.send_replace(AppliedPosition {
-                index: last.index(),
-                term: log_id_term(last),
-            });
+            self.board.applied.send_replace(AppliedPosition { index: last.index(), term: log_id_term(last) });
         }
         Ok(last)
     }
@@ -130,10 +116,7 @@ impl StateMachine {
                 let (views, members, apply, entries) =
                     (self.views.clone(), self.members.clone(), self.apply, batch.entries);
                 self.run_blocking(move || {
-                    write_batch(
-                        &views,
-                        stage_entries(views.state_store().view(), apply, members, &entries)?,
-                    )
+                    write_batch(&views, stage_entries(views.state_store().view(), apply, members, &entries)?)
                 })
                 .await?
             }
@@ -146,10 +129,7 @@ impl StateMachine {
         self.members = done.members;
         self.publish_removed_members();
         // Publish the position and the effects before the proposers get their answers.
-        self.board.applied.send_replace(AppliedPosition {
-            index: done.last.index(),
-            term: log_id_term(&done.last),
-        });
+        self.board.applied.send_replace(AppliedPosition { index: done.last.index(), term: log_id_term(&done.last) });
         // Without receivers, the effects are not needed.
         let _ = self.board.effects.send(done.effects.into());
         for (responder, replies) in batch.responders.into_iter().zip(done.replies) {
@@ -167,17 +147,12 @@ impl StateMachine {
         }
         let view = self.views.state_store().nonblocking_view()?;
         let stage = |view| stage_entries(view, self.apply, self.members.clone(), &batch.entries).ok();
-        catch_unwind(AssertUnwindSafe(|| {
-            with_read_limit(view, INLINE_APPLY_READS_MAX, stage)
-        }))
-        .ok()??
+        catch_unwind(AssertUnwindSafe(|| with_read_limit(view, INLINE_APPLY_READS_MAX, stage))).ok()??
     }
 
     /// Runs blocking work on its own thread. A panic in it is a fatal failure.
     async fn run_blocking<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, io::Error> {
-        offload(work)
-            .await
-            .map_err(|e| self.faults.record(format!("a task on the tables failed: {e}")))
+        offload(work).await.map_err(|e| self.faults.record(format!("a task on the tables failed: {e}")))
     }
 }
 
@@ -211,10 +186,7 @@ fn stage_entries(
             }
             EntryPayload::Normal(EncodedCommands(bytes)) => {
                 let entry: Entry = codec::decode(Kind::Entry, bytes).map_err(|e| ApplyError::Unknown(id.index(), e))?;
-                let at = LogPosition {
-                    index: id.index(),
-                    term: log_id_term(&id),
-                };
+                let at = LogPosition { index: id.index(), term: log_id_term(&id) };
                 items += entry.items.len();
                 answers.reserve_exact(entry.items.len());
                 for outcome in apply(&mut staged, at, &entry)? {
@@ -226,13 +198,7 @@ fn stage_entries(
         effects.push(LeaderHint::Applied { index: id.index() });
         replies.push(Replies(answers));
     }
-    let done = AppliedBatch {
-        last,
-        members,
-        effects,
-        replies,
-        items,
-    };
+    let done = AppliedBatch { last, members, effects, replies, items };
     Ok((staged.into_changes(), done))
 }
 
@@ -241,10 +207,7 @@ fn write_batch(
     views: &TablesWithSharedView,
     (changes, done): (Changes, AppliedBatch),
 ) -> Result<AppliedBatch, ApplyError> {
-    let applied = AppliedState {
-        last: Some(to_log_position(&done.last)),
-        membership: encode_members(&done.members),
-    };
+    let applied = AppliedState { last: Some(to_log_position(&done.last)), membership: encode_members(&done.members) };
     views.modify_tables(|| views.state_store().write(changes, &applied))?;
     Ok(done)
 }
@@ -337,10 +300,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot>, io::Error> {
-        self.snapshots
-            .newest()
-            .map(|reader| to_raft_snapshot(reader, &self.faults))
-            .transpose()
+        self.snapshots.newest().map(|reader| to_raft_snapshot(reader, &self.faults)).transpose()
     }
 }
 

@@ -140,49 +140,30 @@ impl Options {
     /// # Errors
     /// An option is invalid. The error names it and says what is expected.
     pub fn validate(&self) -> Result<(), RaftError> {
-        let bad = |option, problem: &str| {
-            Err(RaftError::Option {
-                option,
-                problem: problem.to_owned(),
-            })
-        };
-        for (option, address) in [
-            ("peer_advertise", &self.peer_advertise),
-            ("client_advertise", &self.client_advertise),
-        ]
-        .into_iter()
-        .chain(self.initial_cluster.iter().map(|a| ("initial_cluster", a)))
-        .chain(self.join.iter().map(|a| ("join", a)))
+        let bad = |option, problem: &str| Err(RaftError::Option { option, problem: problem.to_owned() });
+        for (option, address) in
+            [("peer_advertise", &self.peer_advertise), ("client_advertise", &self.client_advertise)]
+                .into_iter()
+                .chain(self.initial_cluster.iter().map(|a| ("initial_cluster", a)))
+                .chain(self.join.iter().map(|a| ("join", a)))
         {
             check_address(option, address)?;
         }
         check_name(&self.name)?;
         if self.heartbeat_ms == 0 || self.election_timeout_ms_min < 3 * self.heartbeat_ms {
-            return bad(
-                "election_timeout_ms_min",
-                "must be at least three heartbeats, and a heartbeat at least 1 ms",
-            );
+            return bad("election_timeout_ms_min", "must be at least three heartbeats, and a heartbeat at least 1 ms");
         }
         if self.election_timeout_ms_max <= self.election_timeout_ms_min {
             return bad("election_timeout_ms_max", "must be more than election_timeout_ms_min");
         }
         if !self.join.is_empty() && !self.initial_cluster.is_empty() {
-            return bad(
-                "join",
-                "excludes initial_cluster: a node either creates a cluster or joins one",
-            );
+            return bad("join", "excludes initial_cluster: a node either creates a cluster or joins one");
         }
         if self.snapshot_entries == 0 || self.in_flight_entries_max == 0 || self.in_flight_items_max == 0 {
-            return bad(
-                "snapshot_entries, in_flight_entries_max, in_flight_items_max",
-                "must be at least 1",
-            );
+            return bad("snapshot_entries, in_flight_entries_max, in_flight_items_max", "must be at least 1");
         }
         if self.queue_items_max == 0 || self.queue_bytes_max < sched_core::limits::ENTRY_BYTES_MAX {
-            return bad(
-                "queue_items_max, queue_bytes_max",
-                "must hold at least one whole entry of the log",
-            );
+            return bad("queue_items_max, queue_bytes_max", "must hold at least one whole entry of the log");
         }
         Ok(())
     }
@@ -193,10 +174,7 @@ const ADDRESS_BYTES_MAX: usize = 260;
 
 pub(crate) fn check_address(option: &'static str, address: &str) -> Result<(), RaftError> {
     let bad = |problem: &str| {
-        Err(RaftError::Option {
-            option,
-            problem: format!("{address:?} {problem}; expected host:port"),
-        })
+        Err(RaftError::Option { option, problem: format!("{address:?} {problem}; expected host:port") })
     };
     if address.len() > ADDRESS_BYTES_MAX {
         return bad("is longer than 260 bytes");

@@ -41,23 +41,15 @@ impl ReadQueues {
     pub(crate) fn new() -> (Self, ReadReceivers) {
         let (own, own_rounds) = mpsc::channel(WAITING_READS_MAX);
         let (peers, peers_rounds) = mpsc::channel(WAITING_READS_MAX);
-        (
-            Self { own, peers },
-            ReadReceivers {
-                own: own_rounds,
-                peers: peers_rounds,
-            },
-        )
+        (Self { own, peers }, ReadReceivers { own: own_rounds, peers: peers_rounds })
     }
 }
 
 impl ReadReceivers {
     /// Starts the tasks that run rounds until the replica stops.
     pub(crate) fn start(self, core: &Arc<RaftGroup>) {
-        core.tasks
-            .spawn(serve_read_index_requests(core.clone(), self.own, true));
-        core.tasks
-            .spawn(serve_read_index_requests(core.clone(), self.peers, false));
+        core.tasks.spawn(serve_read_index_requests(core.clone(), self.own, true));
+        core.tasks.spawn(serve_read_index_requests(core.clone(), self.peers, false));
     }
 }
 
@@ -107,10 +99,9 @@ async fn wait_for_next_read_index(rounds: &mpsc::Sender<Waiter>) -> Result<ReadI
     let (waiter, answer) = oneshot::channel();
     match rounds.try_send(waiter) {
         Ok(()) => answer.await.unwrap_or(Err(ProposeError::Stopped)),
-        Err(mpsc::error::TrySendError::Full(_)) => Err(ProposeError::Overloaded {
-            waiting: WAITING_READS_MAX,
-            retry_after_ms: 100,
-        }),
+        Err(mpsc::error::TrySendError::Full(_)) => {
+            Err(ProposeError::Overloaded { waiting: WAITING_READS_MAX, retry_after_ms: 100 })
+        }
         Err(mpsc::error::TrySendError::Closed(_)) => Err(ProposeError::Stopped),
     }
 }
@@ -176,9 +167,7 @@ fn read_index(state: &LinearizeState<crate::types::TypeConfig>) -> ReadIndex {
 }
 
 fn not_leader_error(core: &RaftGroup) -> ProposeError {
-    ProposeError::NotLeader {
-        leader: core.leader().filter(|leader| leader.node != NodeId(core.node)),
-    }
+    ProposeError::NotLeader { leader: core.leader().filter(|leader| leader.node != NodeId(core.node)) }
 }
 
 async fn request_read_index_from_leader(core: &RaftGroup, leader: &Leader) -> Result<ReadIndex, ProposeError> {

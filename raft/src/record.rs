@@ -115,29 +115,13 @@ pub(crate) fn encode_entry(id: &LogId, payload: &Payload) -> Bytes {
         EntryPayload::Normal(EncodedCommands(bytes)) => {
             // The proposer keeps entries far below 4 GiB.
             let len = u32::try_from(bytes.len()).unwrap_or(u32::MAX);
-            (
-                BodyV1::Commands {
-                    len,
-                    crc: crc32c::crc32c(bytes),
-                },
-                bytes,
-            )
+            (BodyV1::Commands { len, crc: crc32c::crc32c(bytes) }, bytes)
         }
         EntryPayload::Membership(membership) => (BodyV1::Membership(membership_to_v1(membership)), &nothing),
     };
-    let header = codec::encode(
-        Kind::LogEntry,
-        &HeaderV1 {
-            term: log_id_term(id),
-            index: id.index(),
-            body,
-        },
-    );
+    let header = codec::encode(Kind::LogEntry, &HeaderV1 { term: log_id_term(id), index: id.index(), body });
     // `MEMBERS_MAX` and the maximum lengths of names and addresses limit the header to about 53 KiB.
-    debug_assert!(
-        header.len() <= usize::from(u16::MAX),
-        "the header must fit its length field"
-    );
+    debug_assert!(header.len() <= usize::from(u16::MAX), "the header must fit its length field");
     let mut record = BytesMut::with_capacity(2 + header.len() + commands.len());
     record.put_u16_le(u16::try_from(header.len()).unwrap_or(u16::MAX));
     record.put_slice(&header);
@@ -176,21 +160,13 @@ pub(crate) fn decode_entry(record: Bytes) -> Result<LogEntry, RecordError> {
         BodyV1::Blank => EntryPayload::Blank,
         BodyV1::Membership(membership) => EntryPayload::Membership(membership_from_v1(membership)?),
     };
-    Ok(LogEntry::from_record(
-        log_id(header.term, header.index),
-        payload,
-        record,
-    ))
+    Ok(LogEntry::from_record(log_id(header.term, header.index), payload, record))
 }
 
 /// Encodes a vote.
 pub(crate) fn encode_vote(vote: &Vote) -> Bytes {
     let leader = vote.leader_id();
-    let vote = VoteV1 {
-        term: leader.term,
-        node: leader.voted_for,
-        committed: vote.is_committed(),
-    };
+    let vote = VoteV1 { term: leader.term, node: leader.voted_for, committed: vote.is_committed() };
     codec::encode(Kind::Vote, &vote).into()
 }
 
@@ -202,20 +178,12 @@ pub(crate) fn decode_vote(bytes: &[u8]) -> Result<Vote, DecodeError> {
 
 /// Returns openraft's type of a vote.
 pub(crate) fn new_vote(term: u64, node: u64, committed: bool) -> Vote {
-    if committed {
-        Vote::new_committed(term, node)
-    } else {
-        Vote::new(term, node)
-    }
+    if committed { Vote::new_committed(term, node) } else { Vote::new(term, node) }
 }
 
 /// Returns storage's type of a log position. A term has one leader, so the node is not needed.
 pub(crate) fn to_log_position(id: &LogId) -> LogPosition {
-    LogPosition {
-        term: log_id_term(id),
-        node: 0,
-        index: id.index(),
-    }
+    LogPosition { term: log_id_term(id), node: 0, index: id.index() }
 }
 
 /// Returns openraft's type of a log position.
@@ -229,10 +197,7 @@ pub(crate) fn encode_members(members: &Members) -> Vec<u8> {
         return Vec::new();
     };
     let payload = EntryPayload::Membership(members.current.membership().clone());
-    let members = MembersV1 {
-        entry: encode_entry(id, &payload).to_vec(),
-        removed: members.removed.clone(),
-    };
+    let members = MembersV1 { entry: encode_entry(id, &payload).to_vec(), removed: members.removed.clone() };
     codec::encode(Kind::Applied, &members)
 }
 
@@ -247,18 +212,14 @@ pub(crate) fn decode_members(bytes: &[u8]) -> Result<Members, RecordError> {
         Err(error) => return refuse(error.to_string()),
     };
     if removed.len() > REMOVED_MEMBERS_MAX {
-        return refuse(format!(
-            "{} removed members exceed the limit of {REMOVED_MEMBERS_MAX}",
-            removed.len()
-        ));
+        return refuse(format!("{} removed members exceed the limit of {REMOVED_MEMBERS_MAX}", removed.len()));
     }
     let entry = decode_entry(entry.into())?;
     let id = entry.id();
     match entry.payload {
-        EntryPayload::Membership(membership) => Ok(Members {
-            current: StoredMembership::new(Some(id), membership),
-            removed,
-        }),
+        EntryPayload::Membership(membership) => {
+            Ok(Members { current: StoredMembership::new(Some(id), membership), removed })
+        }
         EntryPayload::Blank | EntryPayload::Normal(_) => {
             refuse("the entry stored with the tables is not a membership".to_owned())
         }
@@ -267,24 +228,15 @@ pub(crate) fn decode_members(bytes: &[u8]) -> Result<Members, RecordError> {
 
 fn membership_to_v1(membership: &Membership) -> MembershipV1 {
     MembershipV1 {
-        configs: membership
-            .get_joint_config()
-            .iter()
-            .map(|voters| voters.iter().copied().collect())
-            .collect(),
-        nodes: membership
-            .nodes()
-            .map(|(node, addresses)| (*node, addresses.clone()))
-            .collect(),
+        configs: membership.get_joint_config().iter().map(|voters| voters.iter().copied().collect()).collect(),
+        nodes: membership.nodes().map(|(node, addresses)| (*node, addresses.clone())).collect(),
     }
 }
 
 fn membership_from_v1(membership: MembershipV1) -> Result<Membership, RecordError> {
     let members = membership.nodes.len();
     if members > MEMBERS_MAX {
-        return Err(RecordError::Membership(format!(
-            "{members} members exceed the limit of {MEMBERS_MAX}"
-        )));
+        return Err(RecordError::Membership(format!("{members} members exceed the limit of {MEMBERS_MAX}")));
     }
     if membership.configs.iter().any(Vec::is_empty) {
         return Err(RecordError::Membership("a set of voters is empty".to_owned()));
@@ -354,10 +306,7 @@ mod tests {
     /// These bytes are on the disks of released versions. If they differ, add a new version of the record instead of changing this one.
     #[test]
     fn record_encoding_is_stable() {
-        let entries: Vec<String> = payloads()
-            .iter()
-            .map(|p| hex(&encode_entry(&log_id(7, 42), p)))
-            .collect();
+        let entries: Vec<String> = payloads().iter().map(|p| hex(&encode_entry(&log_id(7, 42), p))).collect();
         assert_eq!(entries, GOLDEN_ENTRIES);
         assert_eq!(hex(&encode_vote(&Vote::new(3, 9))), GOLDEN_VOTE);
     }
@@ -367,9 +316,7 @@ mod tests {
         let mut state: u64 = 1;
         let mut next = move || {
             // Knuth's constants. Any seed works, as long as it is fixed.
-            state = state
-                .wrapping_mul(6_364_136_223_846_793_005)
-                .wrapping_add(1_442_695_040_888_963_407);
+            state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
             (state >> 33) as usize
         };
         for payload in payloads() {
@@ -395,10 +342,7 @@ mod tests {
 
     #[test]
     fn empty_set_of_voters_is_rejected() {
-        let membership = MembershipV1 {
-            configs: vec![vec![1], Vec::new()],
-            nodes: vec![(1, addresses(1))],
-        };
+        let membership = MembershipV1 { configs: vec![vec![1], Vec::new()], nodes: vec![(1, addresses(1))] };
         assert!(membership_from_v1(membership).is_err());
     }
 
@@ -407,17 +351,12 @@ mod tests {
         for vote in [Vote::new(3, 9), Vote::new_committed(3, 9)] {
             assert_eq!(decode_vote(&encode_vote(&vote)), Ok(vote));
         }
-        let members = Members {
-            current: stored_membership(&[1], 0),
-            removed: vec![7, u64::MAX],
-        };
+        let members = Members { current: stored_membership(&[1], 0), removed: vec![7, u64::MAX] };
         for members in [Members::default(), members] {
             assert_eq!(decode_members(&encode_members(&members)), Ok(members));
         }
-        let not_members = MembersV1 {
-            entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(),
-            removed: Vec::new(),
-        };
+        let not_members =
+            MembersV1 { entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(), removed: Vec::new() };
         let too_many = MembersV1 {
             entry: encode_entry(&log_id(1, 1), &EntryPayload::Blank).to_vec(),
             removed: vec![1; REMOVED_MEMBERS_MAX + 1],
@@ -437,10 +376,7 @@ mod tests {
     #[test]
     fn removed_members_are_remembered() {
         let mut members = Members::default();
-        for (index, nodes) in [&[1, 2, 3][..], &[1, 2, 3, 4], &[2, 3, 4], &[4]]
-            .into_iter()
-            .enumerate()
-        {
+        for (index, nodes) in [&[1, 2, 3][..], &[1, 2, 3, 4], &[2, 3, 4], &[4]].into_iter().enumerate() {
             members = members.with_membership(stored_membership(nodes, index as u64));
         }
         assert_eq!(members.removed, [1, 2, 3]);
@@ -455,31 +391,15 @@ mod tests {
     fn invalid_membership_is_rejected() {
         let nodes = |n: u64| (0..n).map(|n| (n, addresses(n))).collect::<Vec<_>>();
         for bad in [
-            MembershipV1 {
-                configs: vec![vec![1, 2]],
-                nodes: nodes(2),
-            },
-            MembershipV1 {
-                configs: vec![vec![]],
-                nodes: nodes(2),
-            },
-            MembershipV1 {
-                configs: vec![vec![1]],
-                nodes: nodes(65),
-            },
+            MembershipV1 { configs: vec![vec![1, 2]], nodes: nodes(2) },
+            MembershipV1 { configs: vec![vec![]], nodes: nodes(2) },
+            MembershipV1 { configs: vec![vec![1]], nodes: nodes(65) },
         ] {
-            let header = HeaderV1 {
-                term: 1,
-                index: 1,
-                body: BodyV1::Membership(bad.clone()),
-            };
+            let header = HeaderV1 { term: 1, index: 1, body: BodyV1::Membership(bad.clone()) };
             let header = codec::encode(Kind::LogEntry, &header);
             let mut record = (header.len() as u16).to_le_bytes().to_vec();
             record.extend_from_slice(&header);
-            assert!(
-                matches!(decode_entry(record.into()), Err(RecordError::Membership(_))),
-                "{bad:?}"
-            );
+            assert!(matches!(decode_entry(record.into()), Err(RecordError::Membership(_))), "{bad:?}");
         }
     }
 }

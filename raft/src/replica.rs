@@ -308,12 +308,7 @@ impl Replica {
                 return Ok(self.core.snapshots.newest());
             }
             // Repeated, because a snapshot that was already in progress may be too old.
-            self.core
-                .raft
-                .trigger()
-                .snapshot()
-                .await
-                .map_err(|e| RaftError::Stopped(e.to_string()))?;
+            self.core.raft.trigger().snapshot().await.map_err(|e| RaftError::Stopped(e.to_string()))?;
             while metrics.borrow_and_update().snapshot == before {
                 metrics.changed().await.map_err(|_| shutdown_error())?;
             }
@@ -330,15 +325,8 @@ impl Replica {
             tracing::error!(node = self.core.node, %error, "consensus did not shut down cleanly");
         }
         self.core.tasks.close();
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.core.tasks.wait())
-            .await
-            .is_err()
-        {
-            tracing::error!(
-                node = self.core.node,
-                tasks = self.core.tasks.len(),
-                "tasks did not stop in time"
-            );
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, self.core.tasks.wait()).await.is_err() {
+            tracing::error!(node = self.core.node, tasks = self.core.tasks.len(), "tasks did not stop in time");
         }
     }
 }
@@ -353,9 +341,7 @@ impl Replica {
 
 impl std::fmt::Debug for Replica {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Replica")
-            .field("node", &self.core.node)
-            .finish_non_exhaustive()
+        f.debug_struct("Replica").field("node", &self.core.node).finish_non_exhaustive()
     }
 }
 
@@ -380,13 +366,7 @@ fn snapshot_if_tables_ahead(group: &RaftGroupStorage) -> Result<(), StorageError
     let last = group.log.last_entry()?.map(|(index, _)| index);
     let last = last.max(group.log.last_purged_position().map(|purged| purged.index));
     let applied = group.state.applied_state()?.index();
-    if applied > last
-        && group
-            .snapshots
-            .newest()
-            .and_then(|newest| newest.manifest().applied.index())
-            < applied
-    {
+    if applied > last && group.snapshots.newest().and_then(|newest| newest.manifest().applied.index()) < applied {
         let info = group.snapshots.build()?.manifest().info();
         tracing::warn!(snapshot = %info.id, ?applied, ?last, "tables are ahead of the log; built a snapshot");
     }
@@ -404,22 +384,13 @@ async fn build_core(
     let board = ApplyPublisher::new();
     let start_error = |e: &dyn std::fmt::Display| {
         let fatal = faults.to_fatal_error(e);
-        RaftError::Data {
-            path: fatal.folder,
-            problem: fatal.problem,
-            advice: fatal.advice,
-        }
+        RaftError::Data { path: fatal.folder, problem: fatal.problem, advice: fatal.advice }
     };
     let timers = ElectionTimers::from_options(&options);
     let log = Log::new(group.log.clone(), faults.clone(), timers.clone());
     let views = TablesWithSharedView::new(group.state);
-    let machine = StateMachine::open(
-        views.clone(),
-        group.snapshots.clone(),
-        options.apply,
-        board.clone(),
-        faults.clone(),
-    );
+    let machine =
+        StateMachine::open(views.clone(), group.snapshots.clone(), options.apply, board.clone(), faults.clone());
     let machine = machine.map_err(|e| start_error(&e))?;
     let peers = Peers::new(node, GROUP, identity.cluster, options.network.clone());
     let stop = CancellationToken::new();
@@ -492,10 +463,7 @@ fn build_openraft_config(options: &Options) -> Result<Config, RaftError> {
         removed_leader_step_down: StepDownPolicy::After(options.heartbeat_ms * 2),
         ..Config::default()
     };
-    config.validate().map_err(|e| RaftError::Option {
-        option: "timing",
-        problem: e.to_string(),
-    })
+    config.validate().map_err(|e| RaftError::Option { option: "timing", problem: e.to_string() })
 }
 
 pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
@@ -547,10 +515,7 @@ fn metrics(core: &RaftGroup) -> Metrics {
         applied_index: core.board.applied().index,
         snapshot_index: index(&raft.snapshot),
         purged_index: index(&raft.purged),
-        quorum_age_ms: raft
-            .last_quorum_acked
-            .as_ref()
-            .map(|at| at.elapsed().as_millis() as u64),
+        quorum_age_ms: raft.last_quorum_acked.as_ref().map(|at| at.elapsed().as_millis() as u64),
         lease_ms: core.timers.lease().as_millis() as u64,
         waiting_items: core.queue.queued_items() as u64,
         log_syncs: log.syncs,

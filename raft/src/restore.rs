@@ -38,14 +38,8 @@ pub async fn create_cluster_from_restore(
     };
     let membership = Membership::new(vec![BTreeSet::from([node])], BTreeMap::from([(node, member)]))
         .map_err(|e| StorageError::precondition_violated(data.path(), e.to_string()))?;
-    let members = Members {
-        current: StoredMembership::new(Some(to_log_id(&begin)), membership),
-        removed: Vec::new(),
-    };
-    let applied = AppliedState {
-        last: Some(begin),
-        membership: encode_members(&members),
-    };
+    let members = Members { current: StoredMembership::new(Some(to_log_id(&begin)), membership), removed: Vec::new() };
+    let applied = AppliedState { last: Some(begin), membership: encode_members(&members) };
     group.state.write(Vec::new(), &applied)?;
     // The log is empty, so consensus needs a snapshot up to here.
     group.snapshots.build()?;

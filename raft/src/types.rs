@@ -126,19 +126,12 @@ impl LogEntry {
         let kept = OnceLock::new();
         // Cannot fail: the cell is new.
         let _ = kept.set(record);
-        Self {
-            leader: *id.committed_leader_id(),
-            index: id.index(),
-            payload,
-            record: kept,
-        }
+        Self { leader: *id.committed_leader_id(), index: id.index(), payload, record: kept }
     }
 
     /// Returns the record, encoded on first use.
     pub(crate) fn record(&self) -> Bytes {
-        self.record
-            .get_or_init(|| crate::record::encode_entry(&self.id(), &self.payload))
-            .clone()
+        self.record.get_or_init(|| crate::record::encode_entry(&self.id(), &self.payload)).clone()
     }
 
     /// Returns the log position.
@@ -152,12 +145,7 @@ impl RaftEntry for LogEntry {
     type Payload = Payload;
 
     fn new(id: LogId, payload: Payload) -> Self {
-        Self {
-            leader: *id.committed_leader_id(),
-            index: id.index(),
-            payload,
-            record: OnceLock::new(),
-        }
+        Self { leader: *id.committed_leader_id(), index: id.index(), payload, record: OnceLock::new() }
     }
 
     fn log_id_parts(&self) -> (&CommittedLeaderId, u64) {
@@ -174,12 +162,7 @@ impl RaftEntry for LogEntry {
 
 impl Clone for LogEntry {
     fn clone(&self) -> Self {
-        Self {
-            leader: self.leader,
-            index: self.index,
-            payload: self.payload.clone(),
-            record: self.record.clone(),
-        }
+        Self { leader: self.leader, index: self.index, payload: self.payload.clone(), record: self.record.clone() }
     }
 }
 

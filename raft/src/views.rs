@@ -21,10 +21,7 @@ pub(crate) struct TablesWithSharedView {
 
 impl TablesWithSharedView {
     pub(crate) fn new(state: Arc<dyn StateStore>) -> Arc<Self> {
-        Arc::new(Self {
-            state,
-            shared: Mutex::default(),
-        })
+        Arc::new(Self { state, shared: Mutex::default() })
     }
 
     /// Returns the tables. Change them only through [`change`](Self::modify_tables).
@@ -71,10 +68,7 @@ struct ViewCache {
 
 impl ViewCache {
     fn new(view: StateView) -> Self {
-        Self {
-            view,
-            records: Mutex::default(),
-        }
+        Self { view, records: Mutex::default() }
     }
 
     fn records(&self) -> MutexGuard<'_, BTreeMap<Table, Records>> {
@@ -122,10 +116,7 @@ impl View for SharedView {
 /// Runs `read` on a view that allows at most `records` in all. Returns `None` if there were more or a read failed, whatever `read` made of it.
 pub(crate) fn with_read_limit<T>(view: StateView, records: usize, read: impl FnOnce(StateView) -> T) -> Option<T> {
     let left = Arc::new(Mutex::new(Some(records)));
-    let result = read(Box::new(ReadLimitedView {
-        view,
-        left: left.clone(),
-    }));
+    let result = read(Box::new(ReadLimitedView { view, left: left.clone() }));
     left.lock().map(|_| result)
 }
 
@@ -162,10 +153,7 @@ impl View for ReadLimitedView {
     }
 
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
-        self.read_within_limit(
-            |left| self.view.scan_back(table, from, to, limit.min(left + 1)),
-            Vec::len,
-        )
+        self.read_within_limit(|left| self.view.scan_back(table, from, to, limit.min(left + 1)), Vec::len)
     }
 }
 
@@ -220,22 +208,14 @@ mod tests {
     }
 
     fn put(views: &TablesWithSharedView, table: Table, value: &[u8]) {
-        let changes = vec![Change::Put {
-            table,
-            key: vec![1],
-            value: value.to_vec(),
-        }];
+        let changes = vec![Change::Put { table, key: vec![1], value: value.to_vec() }];
         views.modify_tables(|| views.state_store().write(changes, &AppliedState::default()).unwrap());
     }
 
     #[test]
     fn exceeding_read_limit_fails_instead_of_truncating_results() {
         let mut tables = MemTables::new();
-        let put = |key| Change::Put {
-            table: Table::Ready,
-            key: vec![key],
-            value: Vec::new(),
-        };
+        let put = |key| Change::Put { table: Table::Ready, key: vec![key], value: Vec::new() };
         tables.write((0..5).map(put).collect());
         for (records, limit, found) in [(6, 100, Some(5)), (5, 100, None), (5, 4, Some(4)), (0, 1, None)] {
             // The reader ignores errors.

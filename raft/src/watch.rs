@@ -77,33 +77,18 @@ fn compute_role(core: &RaftGroup, metrics: &RaftServerMetrics<TypeConfig>) -> Ro
     let term = metrics.vote.leader_id().term;
     let leader = metrics.current_leader.map(|node| {
         let addresses = metrics.membership_config.get_node(&node).cloned().unwrap_or_default();
-        Leader {
-            node: NodeId(node),
-            client_address: addresses.client_address,
-            peer_address: addresses.peer_address,
-        }
+        Leader { node: NodeId(node), client_address: addresses.client_address, peer_address: addresses.peer_address }
     });
     let leads = metrics.state == ServerState::Leader && metrics.current_leader == Some(core.node);
     if leads && !has_quorum_contact(core, metrics) {
-        return Role {
-            term,
-            leader: None,
-            leading: false,
-        };
+        return Role { term, leader: None, leading: false };
     }
     // The blank entry is the first of a term, so it is applied once any entry of the term is.
-    Role {
-        term,
-        leader,
-        leading: leads && core.board.applied().term == term,
-    }
+    Role { term, leader, leading: leads && core.board.applied().term == term }
 }
 
 fn update_peers(core: &RaftGroup, membership: &StoredMembership) {
-    let members: BTreeMap<u64, _> = membership
-        .nodes()
-        .map(|(node, addresses)| (*node, addresses.clone()))
-        .collect();
+    let members: BTreeMap<u64, _> = membership.nodes().map(|(node, addresses)| (*node, addresses.clone())).collect();
     for (node, addresses) in members.iter().filter(|(node, _)| **node != core.node) {
         if let Err(error) = core.peers.connect(*node, addresses) {
             tracing::error!(node, address = %addresses.peer_address, %error, "a member has an invalid address");
@@ -134,12 +119,7 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
         () = core.stop.cancelled() => return,
     }
     let state = core.raft.metrics().borrow_watched().running_state.clone();
-    report_fatal_error(
-        &core,
-        &state
-            .err()
-            .map_or_else(|| "its task ended".to_owned(), |error| error.to_string()),
-    );
+    report_fatal_error(&core, &state.err().map_or_else(|| "its task ended".to_owned(), |error| error.to_string()));
 }
 
 /// Waits for [`LOG_SIZE_CHECK_INTERVAL`]. Changes meanwhile are seen after it. Returns false when the replica stops.
@@ -173,10 +153,7 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
         let at = applied.borrow_and_update().index;
         let (snapshot, purged) = {
             let metrics = metrics.borrow_watched();
-            (
-                snapshots.get().map_or(0, |id| id.index()),
-                metrics.purged.map_or(0, |id| id.index()),
-            )
+            (snapshots.get().map_or(0, |id| id.index()), metrics.purged.map_or(0, |id| id.index()))
         };
         let since = snapshot.max(asked);
         if at >= since + core.options.snapshot_entries || sizes.bytes_after(since) >= core.options.snapshot_bytes {
@@ -185,11 +162,9 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
                 return;
             }
         }
-        let upto = snapshot.saturating_sub(core.options.log_keep_entries).max(
-            sizes
-                .first_index_within_bytes(snapshot, core.options.log_keep_bytes)
-                .saturating_sub(1),
-        );
+        let upto = snapshot
+            .saturating_sub(core.options.log_keep_entries)
+            .max(sizes.first_index_within_bytes(snapshot, core.options.log_keep_bytes).saturating_sub(1));
         // Purge once per snapshot, as each purge is a write that delays the log.
         let due = upto > purged && std::mem::replace(&mut purged_for, snapshot) != snapshot;
         if due && core.raft.trigger().purge_log(upto.min(snapshot)).await.is_err() {

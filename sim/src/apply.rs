@@ -34,11 +34,7 @@ pub(crate) fn apply<V: View>(
         Mutant::DrainOutOfOrder if has_drain_command(&entry) => reverse_spool(staged)?,
         _ => {}
     }
-    let cursors = if mutant == Mutant::CursorNotMoved {
-        next_runs_before_fire(staged, &entry)?
-    } else {
-        Vec::new()
-    };
+    let cursors = if mutant == Mutant::CursorNotMoved { next_runs_before_fire(staged, &entry)? } else { Vec::new() };
     let outcomes = apply_entry(staged, at, &entry)?;
     for (task, next) in cursors {
         reset_next_run(staged, task, next)?;
@@ -52,9 +48,7 @@ fn current_token<V: View>(
     named: AttemptToken,
 ) -> Result<AttemptToken, StorageFault> {
     let run: Option<Run> = read_record(staged, &Key::Run(run), Kind::Run)?;
-    Ok(run
-        .and_then(|run| run.state.current_attempt_and_session())
-        .map_or(named, |(token, _)| token))
+    Ok(run.and_then(|run| run.state.current_attempt_and_session()).map_or(named, |(token, _)| token))
 }
 
 fn ignore_token<V: View>(staged: &StagedView<V>, item: &mut CommandWithOrigin) -> Result<(), StorageFault> {
@@ -65,10 +59,7 @@ fn ignore_token<V: View>(staged: &StagedView<V>, item: &mut CommandWithOrigin) -
 }
 
 fn has_drain_command(entry: &Entry) -> bool {
-    entry
-        .items
-        .iter()
-        .any(|item| matches!(item.command, Command::Drain { .. }))
+    entry.items.iter().any(|item| matches!(item.command, Command::Drain { .. }))
 }
 
 fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), StorageFault> {
@@ -110,29 +101,13 @@ fn reset_next_run<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextR
     };
     let priority = status.policy.run.priority;
     if status.pause.is_some()
-        || staged
-            .get(
-                Table::Waiting,
-                &Key::Waiting(priority, new, WaitingEntry::Task(task)).encode(),
-            )?
-            .is_none()
+        || staged.get(Table::Waiting, &Key::Waiting(priority, new, WaitingEntry::Task(task)).encode())?.is_none()
     {
         return Ok(());
     }
     status.next = next;
-    staged.delete(
-        Table::Waiting,
-        Key::Waiting(priority, new, WaitingEntry::Task(task)).encode(),
-    );
-    staged.put(
-        Table::Waiting,
-        Key::Waiting(priority, old, WaitingEntry::Task(task)).encode(),
-        Vec::new(),
-    );
-    staged.put(
-        Table::Status,
-        Key::Status(task).encode(),
-        encode(Kind::TaskStatus, &status),
-    );
+    staged.delete(Table::Waiting, Key::Waiting(priority, new, WaitingEntry::Task(task)).encode());
+    staged.put(Table::Waiting, Key::Waiting(priority, old, WaitingEntry::Task(task)).encode(), Vec::new());
+    staged.put(Table::Status, Key::Status(task).encode(), encode(Kind::TaskStatus, &status));
     Ok(())
 }

@@ -22,11 +22,7 @@ pub(crate) struct DataDir {
 impl DataDir {
     /// Opens a disk for the process that starts now.
     pub(crate) fn open(disk: &Arc<Disk>) -> Self {
-        Self {
-            disk: disk.clone(),
-            life: disk.incarnation(),
-            path: PathBuf::from(format!("/sim/{}", disk.node)),
-        }
+        Self { disk: disk.clone(), life: disk.incarnation(), path: PathBuf::from(format!("/sim/{}", disk.node)) }
     }
 
     pub(crate) fn is_alive(&self) -> bool {
@@ -35,11 +31,7 @@ impl DataDir {
 
     /// Fails after the crash of the process.
     pub(crate) fn check_alive(&self) -> Result<()> {
-        if self.is_alive() {
-            Ok(())
-        } else {
-            Err(self.crash_error())
-        }
+        if self.is_alive() { Ok(()) } else { Err(self.crash_error()) }
     }
 
     /// Returns the error for operations after a crash.
@@ -66,10 +58,9 @@ impl Storage for DataDir {
         self.check_alive()?;
         let mut kept = self.disk.durable_data();
         match kept.identity.cluster {
-            Some(other) if other != id => Err(StorageError::precondition_violated(
-                &self.path,
-                "belongs to another cluster",
-            )),
+            Some(other) if other != id => {
+                Err(StorageError::precondition_violated(&self.path, "belongs to another cluster"))
+            }
             _ => {
                 kept.identity.cluster = Some(id);
                 Ok(())

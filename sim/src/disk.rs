@@ -48,11 +48,7 @@ impl Disk {
             life: AtomicU64::new(0),
             read_by: AtomicU64::new(0),
             kept: Mutex::new(DurableData {
-                identity: Identity {
-                    format: FORMAT,
-                    node: NodeId(node),
-                    cluster: None,
-                },
+                identity: Identity { format: FORMAT, node: NodeId(node), cluster: None },
                 formation: None,
                 log: LogImage::default(),
                 tables: Arc::new(Image::default()),

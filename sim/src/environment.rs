@@ -36,9 +36,7 @@ thread_local! {
 /// Outside a simulation.
 #[allow(clippy::expect_used, reason = "nothing here runs outside a simulation")]
 pub fn env() -> Arc<Environment> {
-    ENVIRONMENT
-        .with(|env| env.borrow().clone())
-        .expect("an environment on this thread")
+    ENVIRONMENT.with(|env| env.borrow().clone()).expect("an environment on this thread")
 }
 
 /// The environment of one seed.

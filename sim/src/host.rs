@@ -103,8 +103,7 @@ impl Host {
 
     /// Whether it leads, as far as it knows.
     pub fn is_leader(&self) -> bool {
-        self.replica()
-            .is_some_and(|replica| replica.watch_role().borrow().leading)
+        self.replica().is_some_and(|replica| replica.watch_role().borrow().leading)
     }
 
     /// Starts the node, unless it runs.
@@ -160,28 +159,17 @@ impl Host {
             Err(e) => return env.record_finding(format!("{}: has no keys: {e}", self.name)),
         };
         let services = Services::start(config(self.id), replica.clone(), clock, zones, keys, connect);
-        tokio::spawn(watch_role_and_bootstrap(
-            env,
-            self.id,
-            replica.clone(),
-            port.life.clone(),
-        ));
+        tokio::spawn(watch_role_and_bootstrap(env, self.id, replica.clone(), port.life.clone()));
         let routes = services.grpc();
         port.register(&client_address(self.id), ClientPortService { routes });
-        *self.process() = Some(Process {
-            port,
-            replica,
-            services,
-        });
+        *self.process() = Some(Process { port, replica, services });
     }
 
     fn options(self: &Arc<Self>, port: &Port, clock: Arc<Clock>) -> Options {
         let now = Arc::new(move || clock.entry_timestamp());
         let mut options = Options::new(port.clone(), peer_address(&self.name), client_address(self.id), now);
         options.name.clone_from(&self.name);
-        options.initial_cluster = (1..=self.setup.nodes)
-            .map(|id| peer_address(&format!("n{id}")))
-            .collect();
+        options.initial_cluster = (1..=self.setup.nodes).map(|id| peer_address(&format!("n{id}"))).collect();
         options.snapshot_entries = self.setup.snapshot_entries;
         options.log_keep_entries = self.setup.log_keep_entries;
         options.seed = env().with_rng(SeededRng::next_u64);
@@ -196,10 +184,7 @@ impl Host {
             let env = env();
             env.log_event(format!("{}: stops itself: {}", host.name, fatal.problem));
             if !fatal.problem.contains(DISK_FAULT_MESSAGE) {
-                env.record_finding(format!(
-                    "{}: a fatal failure without a fault: {}",
-                    host.name, fatal.problem
-                ));
+                env.record_finding(format!("{}: a fatal failure without a fault: {}", host.name, fatal.problem));
             }
             host.crash();
         });

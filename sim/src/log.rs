@@ -96,11 +96,7 @@ impl Log {
     fn enqueue_write(&self, now: &mut LogState, change: Change, done: WriteCallback) {
         now.image.write(&change);
         let committed = now.image.committed;
-        now.queue.push_back(Write {
-            change,
-            committed,
-            done,
-        });
+        now.queue.push_back(Write { change, committed, done });
         self.wake.notify_one();
     }
 
@@ -141,9 +137,7 @@ impl Log {
 
 impl LogState {
     fn closed_error(&self) -> Option<StorageError> {
-        self.failure
-            .as_ref()
-            .map(|first| StorageError::Closed(Arc::new(first.clone())))
+        self.failure.as_ref().map(|first| StorageError::Closed(Arc::new(first.clone())))
     }
 }
 
@@ -156,9 +150,8 @@ impl LogStore for Log {
             _ if entries.windows(2).any(|w| w[1].0 != w[0].0 + 1) => Some("a gap".to_owned()),
             _ => None,
         };
-        let refusal = now
-            .closed_error()
-            .or(problem.map(|problem| StorageError::precondition_violated(self.dir.path(), problem)));
+        let refusal =
+            now.closed_error().or(problem.map(|problem| StorageError::precondition_violated(self.dir.path(), problem)));
         if let Some(e) = refusal {
             drop(now);
             return done(Err(e));
@@ -175,16 +168,11 @@ impl LogStore for Log {
     }
 
     fn purge(&self, upto: LogPosition) -> WriteFuture {
-        self.submit_change(
-            if self
-                .last_purged_position()
-                .is_none_or(|purged| purged.index < upto.index)
-            {
-                Change::Purge(upto)
-            } else {
-                Change::Append(Vec::new())
-            },
-        )
+        self.submit_change(if self.last_purged_position().is_none_or(|purged| purged.index < upto.index) {
+            Change::Purge(upto)
+        } else {
+            Change::Append(Vec::new())
+        })
     }
 
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
@@ -292,10 +280,7 @@ fn acknowledge_without_sync(log: &Arc<Log>, env: &Arc<Environment>, batch: Vec<W
     let mut late = Vec::with_capacity(batch.len());
     for write in batch {
         (write.done)(Ok(()));
-        late.push(Write {
-            done: Box::new(|_| ()),
-            ..write
-        });
+        late.push(Write { done: Box::new(|_| ()), ..write });
     }
     let (log, env) = (log.clone(), env.clone());
     tokio::spawn(async move {

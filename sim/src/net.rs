@@ -45,18 +45,12 @@ pub struct Port {
 impl Port {
     /// Returns the network of a new process.
     pub fn new(host: &str) -> Self {
-        Self {
-            host: host.into(),
-            life: CancellationToken::new(),
-        }
+        Self { host: host.into(), life: CancellationToken::new() }
     }
 
     /// Returns a connection to an address. Each call finds out whether it is served.
     pub fn channel(&self, address: &str) -> Channel {
-        Channel::new(Connection {
-            from: self.clone(),
-            to: address.into(),
-        })
+        Channel::new(Connection { from: self.clone(), to: address.into() })
     }
 
     /// Serves an address until the process ends.
@@ -86,11 +80,7 @@ fn peer_for_host(host: &str) -> Option<Peer> {
     let node: u64 = host.strip_prefix('n')?.parse().ok()?;
     let mut key = [0; 32];
     key[..8].copy_from_slice(&node.to_be_bytes());
-    Some(Peer {
-        node,
-        key: KeyHash(key),
-        is_certified: true,
-    })
+    Some(Peer { node, key: KeyHash(key), is_certified: true })
 }
 
 /// Returns the address of a host for its peers.
@@ -134,11 +124,7 @@ pub struct NetworkConditions {
 
 impl Default for NetworkConditions {
     fn default() -> Self {
-        Self {
-            loss_permille: 0,
-            repeat_permille: 0,
-            delay_us_max: 2_000,
-        }
+        Self { loss_permille: 0, repeat_permille: 0, delay_us_max: 2_000 }
     }
 }
 
@@ -158,10 +144,7 @@ struct Inner {
 
 impl Default for Net {
     fn default() -> Self {
-        Self {
-            inner: Mutex::default(),
-            changed: watch::Sender::new(0),
-        }
+        Self { inner: Mutex::default(), changed: watch::Sender::new(0) }
     }
 }
 
@@ -203,10 +186,7 @@ pub(crate) struct Link {
 impl Link {
     /// Returns the link in the other direction.
     pub(crate) fn reverse(&self) -> Self {
-        Self {
-            from: self.to.clone(),
-            to: self.from.clone(),
-        }
+        Self { from: self.to.clone(), to: self.from.clone() }
     }
 }
 
@@ -272,10 +252,7 @@ impl Connection {
     async fn exchange(self, request: Request<Body>) -> Result<Response<Body>, Status> {
         let env = env();
         let path = request.uri().path().rsplit('/').next().unwrap_or_default().to_owned();
-        let there = Link {
-            from: self.from.host.clone(),
-            to: self.to.split(':').next().unwrap_or_default().into(),
-        };
+        let there = Link { from: self.from.host.clone(), to: self.to.split(':').next().unwrap_or_default().into() };
         let back = there.reverse();
         env.trace_event(&path, hash_host_name(&there.from), hash_host_name(&there.to));
         let stream = STREAMING_METHODS.contains(&path.as_str());
@@ -286,9 +263,7 @@ impl Connection {
         };
         let lives = [self.from.life.clone(), port.life.clone()];
         let (mut parts, body) = request.into_parts();
-        parts
-            .extensions
-            .insert(RemoteEnd::new(peer_for_host(&self.from.host), None));
+        parts.extensions.insert(RemoteEnd::new(peer_for_host(&self.from.host), None));
         let body = if stream {
             delay_body(body, there, lives.clone())
         } else {
@@ -308,11 +283,7 @@ impl Connection {
         let response = answer.ok_or_else(|| Status::unavailable("connection reset"))?;
         transmit(&env, &back, stream).await?;
         let (parts, body) = response.into_parts();
-        let body = if stream {
-            delay_body(body, back, lives)
-        } else {
-            Body::new(body.collect().await?)
-        };
+        let body = if stream { delay_body(body, back, lives) } else { Body::new(body.collect().await?) };
         Ok(Response::from_parts(parts, body))
     }
 }
@@ -325,11 +296,7 @@ async fn transmit(env: &Environment, link: &Link, stream: bool) -> Result<(), St
         return Err(Status::unavailable("connection reset"));
     }
     tokio::time::sleep(env.random_delay()).await;
-    if env.net.wait_until_open(link).await {
-        Ok(())
-    } else {
-        Err(Status::unavailable("connection timed out"))
-    }
+    if env.net.wait_until_open(link).await { Ok(()) } else { Err(Status::unavailable("connection timed out")) }
 }
 
 /// Runs a handler on its host. It ends with the host's process, not with the caller. Returns `None` if the host has crashed.

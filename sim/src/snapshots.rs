@@ -57,10 +57,7 @@ impl StoredSnapshot {
 
 impl SnapshotStore {
     pub(crate) fn new(dir: &DataDir, state: &Arc<Tables>) -> Self {
-        Self {
-            dir: dir.clone(),
-            state: state.clone(),
-        }
+        Self { dir: dir.clone(), state: state.clone() }
     }
 
     fn store(&self, stored: StoredSnapshot) -> Arc<StoredSnapshot> {
@@ -107,10 +104,7 @@ impl Snapshots for SnapshotStore {
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>> {
         self.dir.check_alive()?;
         let [file] = &manifest.files[..] else {
-            return Err(StorageError::precondition_violated(
-                self.dir.path(),
-                "a snapshot has one file",
-            ));
+            return Err(StorageError::precondition_violated(self.dir.path(), "a snapshot has one file"));
         };
         Ok(Box::new(IncomingSnapshot {
             snapshots: self.clone(),
@@ -156,10 +150,7 @@ impl SnapshotWriter for IncomingSnapshot {
         }
         Ok(Box::new(VerifiedSnapshot {
             snapshots: self.snapshots,
-            stored: StoredSnapshot {
-                manifest: self.manifest,
-                bytes: self.bytes.into(),
-            },
+            stored: StoredSnapshot { manifest: self.manifest, bytes: self.bytes.into() },
         }))
     }
 }

@@ -92,10 +92,7 @@ impl Image {
 
     /// Decodes the tables written by [`encode`](Self::encode).
     pub(crate) fn decode(bytes: &[u8], applied: AppliedState) -> std::result::Result<Self, StorageFault> {
-        let mut image = Self {
-            applied,
-            ..Self::default()
-        };
+        let mut image = Self { applied, ..Self::default() };
         let mut rest = bytes;
         let mut next = || {
             let (length, tail) = rest.split_first_chunk::<4>()?;
@@ -105,19 +102,11 @@ impl Image {
         };
         let mut changes = Vec::new();
         while let Some(number) = next() {
-            let pair = number
-                .first()
-                .and_then(|number| Table::ALL.get(usize::from(*number)))
-                .zip(next())
-                .zip(next());
+            let pair = number.first().and_then(|number| Table::ALL.get(usize::from(*number))).zip(next()).zip(next());
             let Some(((table, key), value)) = pair else {
                 return Err(StorageFault::Inconsistent("a snapshot ends early".into()));
             };
-            changes.push(Change::Put {
-                table: *table,
-                key,
-                value,
-            });
+            changes.push(Change::Put { table: *table, key, value });
         }
         image.write(changes, &mut Checker::default())?;
         Ok(image)
@@ -158,18 +147,12 @@ impl Tables {
         let behind = |applied: &AppliedState| applied.index() < purged.map(|purged| purged.index);
         if behind(&image.applied) {
             let Some(stored) = newest.filter(|stored| !behind(stored.applied())) else {
-                return Err(damaged_error(
-                    dir,
-                    "the tables end before the log begins, and no snapshot closes the gap",
-                ));
+                return Err(damaged_error(dir, "the tables end before the log begins, and no snapshot closes the gap"));
             };
             image = Arc::new(stored.image(dir)?);
             dir.disk.durable_data().tables = image.clone();
         }
-        Ok(Self {
-            dir: dir.clone(),
-            now: Mutex::new(TablesState::new(dir, image)?),
-        })
+        Ok(Self { dir: dir.clone(), now: Mutex::new(TablesState::new(dir, image)?) })
     }
 
     fn lock_state(&self) -> MutexGuard<'_, TablesState> {
@@ -199,9 +182,7 @@ impl StateStore for Tables {
             let mut now = self.lock_state();
             let TablesState { image, checker } = &mut *now;
             let tables = Arc::make_mut(image);
-            tables
-                .write(changes, checker)
-                .map_err(|e| damaged_error(&self.dir, e.to_string()))?;
+            tables.write(changes, checker).map_err(|e| damaged_error(&self.dir, e.to_string()))?;
             tables.applied.clone_from(applied);
             env.check_applied_state(self.dir.disk.node, image, checker);
             image.clone()

@@ -263,16 +263,9 @@ impl Storage for DataDir {
         let path = self.inner.path.join(IDENTITY_FILE);
         match identity.cluster {
             Some(found) if found == id => Ok(()),
-            Some(found) => Err(StorageError::OtherCluster {
-                path,
-                found: hex(&found),
-                wanted: hex(&id),
-            }),
+            Some(found) => Err(StorageError::OtherCluster { path, found: hex(&found), wanted: hex(&id) }),
             None => {
-                let next = Identity {
-                    cluster: Some(id),
-                    ..*identity
-                };
+                let next = Identity { cluster: Some(id), ..*identity };
                 files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &next))?;
                 *identity = next;
                 Ok(())
@@ -293,18 +286,13 @@ impl Storage for DataDir {
             return Ok(None);
         };
         let formation = codec::decode(Kind::Formation, &bytes);
-        formation
-            .map(Some)
-            .map_err(|e| StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN))
+        formation.map(Some).map_err(|e| StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN))
     }
 
     fn open_raft_group(&self, group: u32) -> Result<RaftGroupStorage> {
         let dir = self.inner.path.join(RAFT_GROUPS_FOLDER).join(group.to_string());
         if !self.inner.opened.lock().insert(group) {
-            return Err(StorageError::precondition_violated(
-                &dir,
-                "the group is already open in this process",
-            ));
+            return Err(StorageError::precondition_violated(&dir, "the group is already open in this process"));
         }
         files::make_dir(&dir)?;
         let ctx = GroupContext {
@@ -354,10 +342,7 @@ fn lock(path: &Path) -> Result<Lock> {
     let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
     let lock = lock.map_err(|e| StorageError::io(&file, "open", e))?;
     match lock.try_lock() {
-        Ok(()) => Ok(Lock {
-            file: Some(lock),
-            on_release: Mutex::default(),
-        }),
+        Ok(()) => Ok(Lock { file: Some(lock), on_release: Mutex::default() }),
         Err(TryLockError::WouldBlock) => Err(StorageError::InUse { path: path.to_owned() }),
         Err(TryLockError::Error(e)) => Err(StorageError::io(&file, "lock", e)),
     }
@@ -369,19 +354,13 @@ fn read_identity(dir: &Path) -> Result<Option<Identity>> {
         return Ok(None);
     };
     let identity: Identity = codec::decode(Kind::Identity, &bytes).map_err(|e| match e {
-        DecodeError::Version(found) => StorageError::Format {
-            path: path.clone(),
-            found: u32::from(found),
-            known: FORMAT_VERSION,
-        },
+        DecodeError::Version(found) => {
+            StorageError::Format { path: path.clone(), found: u32::from(found), known: FORMAT_VERSION }
+        }
         e => StorageError::damaged(&path, e.to_string(), REMEDY_REJOIN),
     })?;
     if identity.format != FORMAT_VERSION {
-        return Err(StorageError::Format {
-            path,
-            found: identity.format,
-            known: FORMAT_VERSION,
-        });
+        return Err(StorageError::Format { path, found: identity.format, known: FORMAT_VERSION });
     }
     Ok(Some(identity))
 }
@@ -402,11 +381,7 @@ fn create_identity(dir: &Path) -> Result<Identity> {
     }
     let random = getrandom::u64().map_err(|e| StorageError::io(&path, "generate a random node id", e.into()))?;
     // Zero is reserved, so that an unset field never refers to a node.
-    let identity = Identity {
-        format: FORMAT_VERSION,
-        node: NodeId((random >> 1).max(1)),
-        cluster: None,
-    };
+    let identity = Identity { format: FORMAT_VERSION, node: NodeId((random >> 1).max(1)), cluster: None };
     files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &identity))?;
     Ok(identity)
 }

@@ -97,11 +97,7 @@ pub(crate) const REMEDY_DROP_SNAPSHOT: &str =
 impl StorageError {
     /// Returns the error of an operating system call.
     pub fn io(path: &Path, action: &'static str, source: io::Error) -> Self {
-        Self::Io {
-            path: path.to_owned(),
-            action,
-            source: Arc::new(source),
-        }
+        Self::Io { path: path.to_owned(), action, source: Arc::new(source) }
     }
 
     /// Returns an error for damaged data. `remedy` says how to repair it.
@@ -111,20 +107,13 @@ impl StorageError {
         Self::Damaged {
             path: path.to_owned(),
             problem: problem.into(),
-            remedy: if files::has_hard_links(path) {
-                REMEDY_REJOIN
-            } else {
-                remedy
-            },
+            remedy: if files::has_hard_links(path) { REMEDY_REJOIN } else { remedy },
         }
     }
 
     /// Returns an error for a violated precondition.
     pub fn precondition_violated(path: &Path, problem: impl Into<String>) -> Self {
-        Self::Misuse {
-            path: path.to_owned(),
-            problem: problem.into(),
-        }
+        Self::Misuse { path: path.to_owned(), problem: problem.into() }
     }
 
     /// Returns whether the cause is damaged data, as opposed to a full, slow or failed disk.

@@ -40,8 +40,7 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
 pub(crate) fn replace_file_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = path.with_extension("new");
     let mut file = File::create(&temporary).map_err(|e| StorageError::io(&temporary, "create", e))?;
-    file.write_all(bytes)
-        .map_err(|e| StorageError::io(&temporary, "write", e))?;
+    file.write_all(bytes).map_err(|e| StorageError::io(&temporary, "write", e))?;
     file.sync_all().map_err(|e| StorageError::io(&temporary, "sync", e))?;
     rename(&temporary, path)
 }

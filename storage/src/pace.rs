@@ -17,10 +17,7 @@ pub struct RateLimiter {
 impl RateLimiter {
     /// Returns a pace for one transfer, which begins now.
     pub fn new(bytes_per_second: u32) -> Self {
-        Self {
-            bytes_per_second: bytes_per_second.max(1),
-            next: Instant::now(),
-        }
+        Self { bytes_per_second: bytes_per_second.max(1), next: Instant::now() }
     }
 
     /// Waits until a piece of this size may be sent.

@@ -50,21 +50,10 @@ mod tests {
     /// These bytes are on the disks of released versions. If they differ, add a new version of the record instead of changing this one.
     #[test]
     fn record_encoding_is_stable() {
-        let identity = Identity {
-            format: 3,
-            node: NodeId(9),
-            cluster: Some([7; 16]),
-        };
+        let identity = Identity { format: 3, node: NodeId(9), cluster: Some([7; 16]) };
         let golden = "250303090107070707070707070707070707070707726efff8";
         assert_eq!(hex(&encode(Kind::Identity, &identity)), golden);
-        let applied = AppliedState {
-            last: Some(LogPosition {
-                term: 7,
-                node: 0,
-                index: 42,
-            }),
-            membership: vec![1, 2],
-        };
+        let applied = AppliedState { last: Some(LogPosition { term: 7, node: 0, index: 42 }), membership: vec![1, 2] };
         assert_eq!(hex(&encode(Kind::Applied, &applied)), "23030107002a02010259faa35e");
     }
 }

@@ -59,10 +59,7 @@ impl DbFactory {
         let mut cache = LruCacheOptions::default();
         cache.set_capacity(options.block_cache_bytes);
         cache.set_num_shard_bits(CACHE_SHARD_BITS);
-        Self {
-            cache: Cache::new_lru_cache_opts(&cache),
-            options,
-        }
+        Self { cache: Cache::new_lru_cache_opts(&cache), options }
     }
 
     pub(crate) fn options(&self) -> &StorageOptions {
@@ -71,9 +68,7 @@ impl DbFactory {
 
     fn common_options(&self) -> Options {
         // Cannot fail: the text is constant, and every test opens a database with it.
-        let mut o = Options::default()
-            .get_options_from_string(EXTRA_ROCKSDB_OPTIONS)
-            .expect("the options are valid");
+        let mut o = Options::default().get_options_from_string(EXTRA_ROCKSDB_OPTIONS).expect("the options are valid");
         // The caller decides whether the database is new: one that lost its CURRENT file must not be created again.
         o.create_if_missing(false);
         o.create_missing_column_families(true);
@@ -138,18 +133,13 @@ impl DbFactory {
     pub(crate) fn open_state(&self, path: &Path, create: bool, remedy: &'static str) -> Result<DB> {
         let mut o = self.state_options();
         o.create_if_missing(create);
-        let names = Table::ALL
-            .iter()
-            .map(|t| t.name())
-            .chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
+        let names = Table::ALL.iter().map(|t| t.name()).chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
         let mut names: BTreeSet<String> = names.map(str::to_owned).collect();
         manifest::check(path, remedy)?;
         // A newer release has more tables, which are empty until the cluster is upgraded. RocksDB opens a database only with all of them. If they
         // cannot be listed, opening it says why.
         names.extend(DB::list_cf(&o, path).unwrap_or_default());
-        let cfs = names
-            .iter()
-            .map(|name| ColumnFamilyDescriptor::new(name, self.table_options(name)));
+        let cfs = names.iter().map(|name| ColumnFamilyDescriptor::new(name, self.table_options(name)));
         let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| convert_open_error(path, &e, remedy))?;
         check_files(path, db, remedy)
     }
@@ -215,8 +205,7 @@ fn log_rocksdb_message(level: LogLevel, message: &str) {
 /// be much later.
 fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
     // A running compaction could otherwise remove files during the check.
-    db.disable_file_deletions()
-        .map_err(|e| convert_open_error(folder, &e, remedy))?;
+    db.disable_file_deletions().map_err(|e| convert_open_error(folder, &e, remedy))?;
     let files = db.live_files().map_err(|e| convert_open_error(folder, &e, remedy))?;
     for file in files {
         let path = folder.join(file.name.trim_start_matches('/'));
@@ -228,8 +217,7 @@ fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
         };
         return Err(StorageError::damaged(&path, problem, remedy));
     }
-    db.enable_file_deletions()
-        .map_err(|e| convert_open_error(folder, &e, remedy))?;
+    db.enable_file_deletions().map_err(|e| convert_open_error(folder, &e, remedy))?;
     Ok(db)
 }
 
@@ -237,10 +225,7 @@ fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
 fn file_in_error_message(folder: &Path, message: &str) -> PathBuf {
     let punctuation = |c| matches!(c, ':' | ',' | '"' | '\'' | '(' | ')');
     let inside = |w: &&str| Path::new(w).starts_with(folder) && Path::new(w) != folder;
-    let named = message
-        .split_whitespace()
-        .map(|w| w.trim_matches(punctuation))
-        .rfind(inside);
+    let named = message.split_whitespace().map(|w| w.trim_matches(punctuation)).rfind(inside);
     named.map_or_else(|| folder.to_owned(), PathBuf::from)
 }
 
@@ -260,11 +245,7 @@ pub(crate) fn convert_error(
     if is_damage(e, &message) {
         return StorageError::damaged(&file_in_error_message(folder, &message), message, remedy);
     }
-    StorageError::Database {
-        path: folder.to_owned(),
-        action,
-        problem: message,
-    }
+    StorageError::Database { path: folder.to_owned(), action, problem: message }
 }
 
 /// Converts an error from opening a database. Anything but an I/O error, such as a full disk or missing access, counts as damage.
@@ -272,14 +253,10 @@ fn convert_open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -
     let message = e.to_string();
     match e.kind() {
         _ if is_damage(e, &message) => StorageError::damaged(&file_in_error_message(folder, &message), message, remedy),
-        ErrorKind::IOError if message.contains("lock") => StorageError::InUse {
-            path: folder.to_owned(),
-        },
-        ErrorKind::IOError | ErrorKind::NotSupported => StorageError::Database {
-            path: folder.to_owned(),
-            action: "open database",
-            problem: message,
-        },
+        ErrorKind::IOError if message.contains("lock") => StorageError::InUse { path: folder.to_owned() },
+        ErrorKind::IOError | ErrorKind::NotSupported => {
+            StorageError::Database { path: folder.to_owned(), action: "open database", problem: message }
+        }
         _ => StorageError::damaged(&file_in_error_message(folder, &message), message, remedy),
     }
 }
@@ -303,10 +280,7 @@ mod tests {
                 db.wait_for_compact(&WaitForCompactOptions::default()).unwrap();
             }
             let files = db.live_files().unwrap();
-            files
-                .iter()
-                .filter(|file| file.column_family_name == table.name())
-                .count()
+            files.iter().filter(|file| file.column_family_name == table.name()).count()
         };
         assert!(files_after_appends(Table::Audit) <= LEVEL0_COMPACTION_TRIGGER as usize);
         // With level compaction. Other tables rely on updates and retention to make their files overlap.

@@ -72,19 +72,11 @@ fn newer_source(binary: &Path, built: SystemTime) -> Result<Option<String>> {
         Err(e) if e.kind() == std::io::ErrorKind::NotFound => return Ok(None),
         Err(e) => return Err(e).with_context(|| format!("reading {}", list.display())),
     };
-    let (_, sources) = rule
-        .split_once(": ")
-        .with_context(|| format!("{} is not a make rule", list.display()))?;
-    ensure!(
-        !sources.contains("\\ "),
-        "{}: paths with spaces are not supported",
-        list.display()
-    );
+    let (_, sources) = rule.split_once(": ").with_context(|| format!("{} is not a make rule", list.display()))?;
+    ensure!(!sources.contains("\\ "), "{}: paths with spaces are not supported", list.display());
     let newer = sources.split_whitespace().find(|source| {
         // A missing source was renamed or deleted, so the binary is stale too.
-        std::fs::metadata(source)
-            .and_then(|meta| meta.modified())
-            .map_or(true, |changed| changed > built)
+        std::fs::metadata(source).and_then(|meta| meta.modified()).map_or(true, |changed| changed > built)
     });
     Ok(newer.map(str::to_owned))
 }

@@ -64,10 +64,7 @@ impl CliOutput {
         ensure!(self.stdout.is_empty(), "expected nothing on standard output: {self}");
         ensure!(!self.stderr.contains("panicked at"), "the command panicked: {self}");
         for part in parts {
-            ensure!(
-                self.stderr.contains(part),
-                "expected {part:?} on standard error: {self}"
-            );
+            ensure!(self.stderr.contains(part), "expected {part:?} on standard error: {self}");
         }
         Ok(())
     }
@@ -75,16 +72,8 @@ impl CliOutput {
 
 impl std::fmt::Display for CliOutput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            line,
-            code,
-            stdout,
-            stderr,
-        } = self;
-        write!(
-            f,
-            "`{line:.2000}` exited with {code}\nstdout: {stdout:.4000}\nstderr: {stderr:.4000}"
-        )
+        let Self { line, code, stdout, stderr } = self;
+        write!(f, "`{line:.2000}` exited with {code}\nstdout: {stdout:.4000}\nstderr: {stderr:.4000}")
     }
 }
 
@@ -112,11 +101,7 @@ pub async fn run_without_cluster(arguments: &[&str]) -> Result<CliOutput> {
 /// # Errors
 /// The command cannot be started, or does not end within a minute.
 pub async fn run(mut command: Command, input: Option<&[u8]>) -> Result<CliOutput> {
-    let arguments: Vec<_> = command
-        .as_std()
-        .get_args()
-        .map(|argument| argument.to_string_lossy())
-        .collect();
+    let arguments: Vec<_> = command.as_std().get_args().map(|argument| argument.to_string_lossy()).collect();
     let line = format!("schedcli {}", arguments.join(" "));
     command.stdin(if input.is_some() { Stdio::piped() } else { Stdio::null() });
     command.stdout(Stdio::piped()).stderr(Stdio::piped());

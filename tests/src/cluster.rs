@@ -37,12 +37,7 @@ pub struct Plan {
 impl Plan {
     /// Plans `nodes` nodes with default settings, which are started.
     pub fn nodes(nodes: usize) -> Self {
-        Self {
-            nodes,
-            arguments: Vec::new(),
-            start: true,
-            sites: Vec::new(),
-        }
+        Self { nodes, arguments: Vec::new(), start: true, sites: Vec::new() }
     }
 
     /// Plans no nodes: only a folder, which is removed afterwards.
@@ -97,9 +92,7 @@ impl Cluster {
     /// # Errors
     /// A node ends by itself, or the cluster does not form in time.
     pub async fn new(plan: Plan) -> Result<Self> {
-        let folder = tempfile::Builder::new()
-            .prefix("cluster-")
-            .tempdir_in(binaries::scratch_folder()?)?;
+        let folder = tempfile::Builder::new().prefix("cluster-").tempdir_in(binaries::scratch_folder()?)?;
         share::allow_command_access(folder.path())?;
         let guard = CleanupGuard::new(folder.path())?;
         let mut cluster = Self {
@@ -129,9 +122,7 @@ impl Cluster {
         let members: Vec<&str> = sites.iter().map(|site| site.peer.as_str()).collect();
         let mut arguments = vec!["--initial-cluster".to_owned(), members.join(",")];
         arguments.extend(plan.arguments);
-        sites
-            .into_iter()
-            .try_for_each(|site| self.push_node(site, arguments.clone()))
+        sites.into_iter().try_for_each(|site| self.push_node(site, arguments.clone()))
     }
 
     fn push_node(&mut self, site: Site, arguments: Vec<String>) -> Result<()> {
@@ -178,10 +169,7 @@ impl Cluster {
         let status = self.wait_for_exit(index, Duration::from_secs(20)).await?;
         let log = self.nodes[index].log()?;
         let said = log.get(seen..).context("a log only grows")?;
-        ensure!(
-            !status.success() && status.code().is_some(),
-            "expected a failure, ended with {status}: {said}"
-        );
+        ensure!(!status.success() && status.code().is_some(), "expected a failure, ended with {status}: {said}");
         ensure!(!said.contains("panicked"), "panicked: {said}");
         for part in parts {
             ensure!(said.contains(part), "expected {part:?} in: {said}");
@@ -314,11 +302,7 @@ impl Cluster {
             }
             let status = self.nodes[find_leader(&self.nodes).await?].status().await?;
             let reached = status.nodes.iter().filter(|node| node.reachable).count();
-            ensure!(
-                reached >= running,
-                "the leader reaches {reached} of {running}: {:?}",
-                status.nodes
-            );
+            ensure!(reached >= running, "the leader reaches {reached} of {running}: {:?}", status.nodes);
             Ok(())
         })
         .await
@@ -540,8 +524,7 @@ impl Cluster {
     /// It takes longer than `limit`.
     pub async fn wait_for_state(&self, subject: &str, state: &str, limit: Duration) -> Result<Value> {
         let what = format!("{subject} is {state}");
-        self.wait_for_json(&what, &["get", subject], limit, |shown| shown["state"] == state)
-            .await
+        self.wait_for_json(&what, &["get", subject], limit, |shown| shown["state"] == state).await
     }
 
     /// Waits until the first listed run of a task satisfies a condition, and returns it.
@@ -598,12 +581,7 @@ async fn find_leader(nodes: &[Node]) -> Result<usize> {
         match node.status().await {
             Ok(status) if is_confirmed_leader(&status) => return Ok(index),
             Ok(status) => {
-                last = anyhow::anyhow!(
-                    "{} says leader {:?}, confirmed {}",
-                    node.name,
-                    status.leader,
-                    status.confirmed
-                )
+                last = anyhow::anyhow!("{} says leader {:?}, confirmed {}", node.name, status.leader, status.confirmed)
             }
             Err(error) => last = error,
         }

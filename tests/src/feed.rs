@@ -60,10 +60,7 @@ impl Feed {
 
     /// Returns the options of the client of a feed: it waits for as long as an election can take.
     pub fn options() -> Options {
-        Options {
-            deadline: Duration::from_secs(30),
-            ..Options::default()
-        }
+        Options { deadline: Duration::from_secs(30), ..Options::default() }
     }
 
     /// Like [`Feed::start_with_delivery`], through this client.
@@ -109,21 +106,13 @@ async fn feed(
         if due < tasks::now_ms() || number >= recorder.starts().len() as u64 + BACKLOG_MAX {
             continue;
         }
-        let mut task = tasks::task(
-            tasks::schedule_at(due),
-            tasks::command(recorder.argv_with_script(&number.to_string(), more)),
-        );
-        task.policy = vec![
-            v1::Param::new("delivery", delivery(number)),
-            v1::Param::new("lease", "10s"),
-        ];
+        let mut task =
+            tasks::task(tasks::schedule_at(due), tasks::command(recorder.argv_with_script(&number.to_string(), more)));
+        task.policy = vec![v1::Param::new("delivery", delivery(number)), v1::Param::new("lease", "10s")];
         task.labels.insert(LABEL.to_owned(), number.to_string());
         let submission = tasks::submission(task)?;
         // One at a time: the retries of many calls would keep a slow cluster from recovering. The lead time covers an election.
-        let reply = client
-            .submit(submission)
-            .await
-            .context("submitting a task within 30 s")?;
+        let reply = client.submit(submission).await.context("submitting a task within 30 s")?;
         accepted.insert(number, reply.id);
     }
     Ok(accepted)
@@ -154,10 +143,7 @@ impl FeedResults {
             .await?;
         let mut starts: BTreeMap<u64, Vec<Start>> = BTreeMap::new();
         for start in recorder.starts() {
-            starts
-                .entry(start.note.parse().context("a note is a number")?)
-                .or_default()
-                .push(start);
+            starts.entry(start.note.parse().context("a note is a number")?).or_default().push(start);
         }
         Ok(Self { runs, starts })
     }
@@ -170,10 +156,7 @@ impl FeedResults {
         for (number, run) in &self.runs {
             let heard = self.starts.get(number).map_or(&[][..], Vec::as_slice);
             ensure!(!heard.is_empty(), "task {number} never started: {run:?}");
-            ensure!(
-                run.state() == v1::RunState::Finished,
-                "run of task {number} has not finished: {run:?}"
-            );
+            ensure!(run.state() == v1::RunState::Finished, "run of task {number} has not finished: {run:?}");
             let attempts = usize::try_from(run.attempts_count)?;
             ensure!(
                 heard.len() <= attempts,
@@ -183,20 +166,14 @@ impl FeedResults {
             let mut tokens: Vec<_> = heard.iter().map(|start| &start.token).collect();
             tokens.sort();
             tokens.dedup();
-            ensure!(
-                tokens.len() == heard.len(),
-                "task {number}: one attempt started twice: {heard:?}"
-            );
+            ensure!(tokens.len() == heard.len(), "task {number}: one attempt started twice: {heard:?}");
         }
         Ok(())
     }
 
     /// Returns the runs with more than one attempt.
     pub fn repeated_runs(&self) -> impl Iterator<Item = (u64, &v1::Run)> {
-        self.runs
-            .iter()
-            .filter(|(_, run)| run.attempts_count > 1)
-            .map(|(number, run)| (*number, run))
+        self.runs.iter().filter(|(_, run)| run.attempts_count > 1).map(|(number, run)| (*number, run))
     }
 
     /// Returns the times of all starts, in order.
@@ -215,41 +192,20 @@ async fn check_stored_once(client: &Client, accepted: &BTreeMap<u64, u64>) -> Re
         let spec = task.spec.context("a task without its definition")?;
         if let Some(number) = spec.labels.get(LABEL) {
             let before = held.insert(number.parse::<u64>()?, task.id);
-            ensure!(
-                before.is_none(),
-                "task {number} exists twice, as {before:?} and {}",
-                task.id
-            );
+            ensure!(before.is_none(), "task {number} exists twice, as {before:?} and {}", task.id);
         }
     }
-    ensure!(
-        held == *accepted,
-        "accepted and held differ: accepted {}, held {}",
-        accepted.len(),
-        held.len()
-    );
+    ensure!(held == *accepted, "accepted and held differ: accepted {}, held {}", accepted.len(), held.len());
     Ok(())
 }
 
 async fn wait_for_single_run(client: Client, number: u64, id: u64, end: Instant) -> Result<(u64, v1::Run)> {
     let task = TaskRef::Id(sched_core::ids::TaskId(id));
     let limit = end.saturating_duration_since(Instant::now());
-    let waited = client
-        .wait_task(&task, Some(limit))
-        .await
-        .with_context(|| format!("waiting for task {number}"))?;
-    ensure!(
-        waited.ended,
-        "task {number} (id {id}) has not ended in time: {:?}",
-        waited.run
-    );
+    let waited = client.wait_task(&task, Some(limit)).await.with_context(|| format!("waiting for task {number}"))?;
+    ensure!(waited.ended, "task {number} (id {id}) has not ended in time: {:?}", waited.run);
     let task = Some(to_wire::task_ref(&task));
-    let mut runs = client
-        .list_all(v1::ListRunsRequest {
-            task,
-            ..Default::default()
-        })
-        .await?;
+    let mut runs = client.list_all(v1::ListRunsRequest { task, ..Default::default() }).await?;
     ensure!(runs.len() == 1, "task {number} (id {id}) has {} runs", runs.len());
     Ok((number, runs.remove(0)))
 }

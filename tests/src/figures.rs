@@ -69,14 +69,8 @@ pub async fn closed_load(cluster: &Cluster, callers: usize, way: SubmitMode, dur
 /// There is no leader, or a task did not run.
 pub async fn measure_lateness(cluster: &Cluster, duration: Duration) -> Result<Report> {
     let leader = cluster.leader().await?;
-    let load = Lateness {
-        rate: RUNS_PER_SECOND,
-        duration,
-        lead: Duration::from_secs(2),
-        pids: cluster.pids(),
-    };
-    load.run(&mut cluster.nodes[leader].api(), "lateness of 200 runs/s")
-        .await
+    let load = Lateness { rate: RUNS_PER_SECOND, duration, lead: Duration::from_secs(2), pids: cluster.pids() };
+    load.run(&mut cluster.nodes[leader].api(), "lateness of 200 runs/s").await
 }
 
 /// Times from start to serving, for restarted nodes.
@@ -111,12 +105,7 @@ pub async fn measure_restarts(cluster: &mut Cluster, count: usize, id: u64) -> R
     let leader = cluster.leader().await?;
     let leader_seconds = time_restart(cluster, &[leader], id).await?;
     let all_seconds = time_restart(cluster, &[0, 1, 2], id).await?;
-    Ok(RestartTimes {
-        tasks: count,
-        follower_seconds,
-        leader_seconds,
-        all_seconds,
-    })
+    Ok(RestartTimes { tasks: count, follower_seconds, leader_seconds, all_seconds })
 }
 
 /// Times of a backup and of a restore, and what a backup costs others.
@@ -166,18 +155,9 @@ pub async fn measure_backup(cluster: &Cluster) -> Result<BackupFigures> {
     let file = files.last().context("no backup was made")?;
     let start = Instant::now();
     let mut restore = Command::new(binaries::path("schednode")?);
-    restore
-        .arg("restore")
-        .arg(file)
-        .arg("--data-dir")
-        .arg(cluster.file("restored"))
-        .kill_on_drop(true);
+    restore.arg("restore").arg(file).arg("--data-dir").arg(cluster.file("restored")).kill_on_drop(true);
     let restored = restore.output().await?;
-    ensure!(
-        restored.status.success(),
-        "{}",
-        String::from_utf8_lossy(&restored.stderr)
-    );
+    ensure!(restored.status.success(), "{}", String::from_utf8_lossy(&restored.stderr));
     let restore_seconds = start.elapsed().as_secs_f64();
     let median = |mut rounds: [f64; BACKUP_ROUNDS]| {
         rounds.sort_by(f64::total_cmp);
@@ -212,10 +192,7 @@ pub async fn background_load(cluster: &Cluster, duration: Duration, stop: Cancel
 /// A task was rejected.
 pub async fn fill_queue(cluster: &Cluster, count: usize) -> Result<u64> {
     let due = tasks::now_ms() + 30 * 24 * 3600 * 1000;
-    submit_all(cluster, count, move |_| {
-        tasks::task(tasks::schedule_at(due), tasks::sample(0, PAYLOAD_BYTES))
-    })
-    .await
+    submit_all(cluster, count, move |_| tasks::task(tasks::schedule_at(due), tasks::sample(0, PAYLOAD_BYTES))).await
 }
 
 /// Submits the tasks that `make` returns for the numbers below `count`, and returns the highest id. It uses streams, the fastest way.
@@ -277,18 +254,9 @@ async fn time_restart(cluster: &mut Cluster, nodes: &[usize], id: u64) -> Result
         let (status, body) = http::get(&cluster.nodes[node].client, "/readyz").await?;
         ensure!(status == 200, "{status}: {body}");
         let by = Some(v1::task_ref::By::Id(id));
-        let task = v1::GetTaskRequest {
-            task: Some(v1::TaskRef { by }),
-        };
-        let reply = cluster.nodes[node]
-            .api()
-            .get_task(task)
-            .await
-            .context("reading the last task")?;
-        ensure!(
-            reply.into_inner().task.is_some_and(|task| task.id == id),
-            "another task"
-        );
+        let task = v1::GetTaskRequest { task: Some(v1::TaskRef { by }) };
+        let reply = cluster.nodes[node].api().get_task(task).await.context("reading the last task")?;
+        ensure!(reply.into_inner().task.is_some_and(|task| task.id == id), "another task");
         Ok(())
     })
     .await?;

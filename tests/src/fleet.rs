@@ -50,12 +50,7 @@ impl Fleet {
     /// Starts `workers` workers with `slots` slots and a connection each, for all nodes of the cluster. Must be called within a runtime.
     pub fn start(cluster: &Cluster, workers: usize, slots: u32) -> Self {
         let (count, connected) = watch::channel(0);
-        let mut fleet = Self {
-            seen: Arc::default(),
-            connected,
-            count: Arc::new(count),
-            workers: Vec::new(),
-        };
+        let mut fleet = Self { seen: Arc::default(), connected, count: Arc::new(count), workers: Vec::new() };
         fleet.add_workers(cluster, workers, slots);
         fleet
     }
@@ -86,15 +81,10 @@ impl Fleet {
     /// Not all workers connect within the limit.
     pub async fn wait_until_connected(&mut self, limit: Duration) -> Result<()> {
         let all = self.workers.len();
-        let wait = timeout(limit, self.connected.wait_for(|count| *count == all))
-            .await
-            .map(|found| found.map(drop));
+        let wait = timeout(limit, self.connected.wait_for(|count| *count == all)).await.map(|found| found.map(drop));
         match wait {
             Ok(found) => Ok(found?),
-            Err(_) => bail!(
-                "{} of {all} workers connected within {limit:?}",
-                *self.connected.borrow()
-            ),
+            Err(_) => bail!("{} of {all} workers connected within {limit:?}", *self.connected.borrow()),
         }
     }
 
@@ -156,12 +146,8 @@ impl Machine {
             temporary: false,
         };
         let clock = self.clock.clone();
-        let mut engine = Engine::new(
-            identity,
-            self.journal.journal(),
-            RecoveredState::empty(),
-            clock.time_since_boot(),
-        );
+        let mut engine =
+            Engine::new(identity, self.journal.journal(), RecoveredState::empty(), clock.time_since_boot());
         engine.handle(Event::Nodes(nodes), clock.time_since_boot());
         run_worker_loop(engine, &clock, &dialer, &mut self).await;
     }
@@ -215,8 +201,7 @@ impl WorkerHost for Machine {
         if self.is_connected != engine.is_stream_open() {
             self.is_connected = engine.is_stream_open();
             let change = if self.is_connected { 1 } else { -1 };
-            self.connected
-                .send_modify(|count| *count = count.saturating_add_signed(change));
+            self.connected.send_modify(|count| *count = count.saturating_add_signed(change));
         }
         let contact = engine.lease().map(|(sent, _)| sent);
         if let Some(sent) = contact.filter(|_| contact != self.contact) {

@@ -79,8 +79,7 @@ impl CleanupGuard {
 
     fn send(&mut self, line: &str) -> Result<()> {
         let pipe = self.pipe.as_mut().context("the guard is closed")?;
-        pipe.write_all(line.as_bytes())
-            .context("the cleanup shell of the test was killed")
+        pipe.write_all(line.as_bytes()).context("the cleanup shell of the test was killed")
     }
 }
 

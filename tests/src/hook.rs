@@ -27,13 +27,7 @@ impl Notification {
     /// Returns the stages of problems that it reports, each as `EVENT ID`.
     pub fn problems(&self) -> Vec<String> {
         let problems = self.body["problems"].as_array().into_iter().flatten();
-        problems
-            .map(|one| {
-                ["event", "problem"]
-                    .map(|key| one[key].as_str().unwrap_or_default())
-                    .join(" ")
-            })
-            .collect()
+        problems.map(|one| ["event", "problem"].map(|key| one[key].as_str().unwrap_or_default()).join(" ")).collect()
     }
 }
 
@@ -65,12 +59,7 @@ impl Hook {
                 }
             }
         });
-        Ok(Self {
-            url,
-            received,
-            accepts,
-            server,
-        })
+        Ok(Self { url, received, accepts, server })
     }
 
     /// Starts a webhook, and makes it the default channel `ops` of a cluster.
@@ -116,11 +105,7 @@ impl Hook {
         let mut received = self.received.clone();
         let heard = timeout(limit, received.wait_for(|all| all.iter().any(&is_it))).await;
         let heard = heard.with_context(|| format!("{what}: not within {limit:?}; heard {:?}", self.received()))?;
-        let found = heard
-            .context("the webhook has ended")?
-            .iter()
-            .find(|one| is_it(one))
-            .cloned();
+        let found = heard.context("the webhook has ended")?.iter().find(|one| is_it(one)).cloned();
         found.context("it was there")
     }
 }
@@ -155,9 +140,5 @@ async fn handle_request(mut stream: TcpStream, accepts: bool) -> Result<Notifica
     let status = if accepts { "200 OK" } else { "503 Service Unavailable" };
     let answer = format!("HTTP/1.1 {status}\r\nContent-Length: 0\r\nConnection: close\r\n\r\n");
     stream.write_all(answer.as_bytes()).await?;
-    Ok(Notification {
-        key,
-        body: serde_json::from_slice(&body)?,
-        accepted: accepts,
-    })
+    Ok(Notification { key, body: serde_json::from_slice(&body)?, accepted: accepts })
 }

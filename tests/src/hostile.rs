@@ -43,30 +43,15 @@ pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
     let task = |action: &str| format!(r#"{{"schedule": {{"in": "300d"}}, "action": {action}}}"#);
     let expressions = repeated_json_list(&task(r#"{"http": "http://127.0.0.1:1/", "expect": "id=\\w{16}"}"#), 20);
     let many = repeated_json_list(&task(r#"{"sample": "ok"}"#), 1000);
-    let large = repeated_json_list(
-        &task(&format!(r#"{{"queue": "q", "payload": "{}"}}"#, "x".repeat(30_000))),
-        120,
-    );
+    let large = repeated_json_list(&task(&format!(r#"{{"queue": "q", "payload": "{}"}}"#, "x".repeat(30_000))), 120);
     let values = |count| format!(r#"{{"a": {}}}"#, repeated_json_list(r#"{"a": 1}"#, count));
     let (submit, configure) = (("POST", "/v1/batch"), ("PATCH", "/v1/config"));
     for (token, target, kind, body, expected) in [
         (&submitter, submit, JSON, expressions, 200),
         (&submitter, submit, JSON, many, 200),
         (&submitter, submit, JSON, large, 200),
-        (
-            &submitter,
-            submit,
-            YAML,
-            "- {action: {sample: ok}}\n".repeat(10_000),
-            422,
-        ),
-        (
-            &submitter,
-            submit,
-            YAML,
-            "- action:\n    sample: ok\n".repeat(10_000),
-            422,
-        ),
+        (&submitter, submit, YAML, "- {action: {sample: ok}}\n".repeat(10_000), 422),
+        (&submitter, submit, YAML, "- action:\n    sample: ok\n".repeat(10_000), 422),
         (&operator, configure, JSON, values(90_000), 422),
         (&operator, configure, JSON, values(450_000), 413),
         (&submitter, ("GET", "/v1/tasks?limit=1000"), JSON, String::new(), 200),
@@ -75,10 +60,7 @@ pub async fn send_all(cluster: &Cluster, node: usize) -> Result<()> {
         let answer = http::send(stream, &http::request(Some(token), target, &[kind], &body)).await?;
         let (status, text) = http::parse(&answer)?;
         let is_whole = status != 200 || target != submit || !text.contains("\"detail\"");
-        ensure!(
-            status == expected && is_whole,
-            "{target:?} with {body:.80}: {status} {text:.400}"
-        );
+        ensure!(status == expected && is_whole, "{target:?} with {body:.80}: {status} {text:.400}");
     }
     Ok(())
 }

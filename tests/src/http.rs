@@ -122,11 +122,7 @@ pub async fn call(
         Some((name, value)) => format!("{}: {value}\n", name.to_ascii_lowercase()),
         None => String::new(),
     };
-    Ok(Response {
-        status,
-        headers: headers.lines().map(lower).collect(),
-        body,
-    })
+    Ok(Response { status, headers: headers.lines().map(lower).collect(), body })
 }
 
 /// Returns the text of a request. The host is the name that all nodes share, unless `headers` have another one. In HTTP/1.0 the body of the
@@ -157,9 +153,7 @@ async fn await_response(what: &str, exchange: impl Future<Output = std::io::Resu
 /// It is not one.
 pub fn parse(answer: &[u8]) -> Result<(u16, String)> {
     let text = String::from_utf8_lossy(answer);
-    let (head, body) = text
-        .split_once("\r\n\r\n")
-        .with_context(|| format!("not HTTP: {text:.100?}"))?;
+    let (head, body) = text.split_once("\r\n\r\n").with_context(|| format!("not HTTP: {text:.100?}"))?;
     let status = head.split_whitespace().nth(1).and_then(|code| code.parse().ok());
     let status = status.with_context(|| format!("no status in {head:.100?}"))?;
     Ok((status, body.to_owned()))

@@ -29,10 +29,7 @@ pub fn hello(worker: &str, journal: u64, records: u64, openings: &[u64]) -> pb::
         worker: worker.to_owned(),
         journal_high: 1,
         journal_low: journal,
-        journal_position: Some(pb::JournalPosition {
-            length: records,
-            head: vec![7; 16].into(),
-        }),
+        journal_position: Some(pb::JournalPosition { length: records, head: vec![7; 16].into() }),
         slots: 1,
         labels: [("impostor".to_owned(), worker.to_owned())].into(),
         openings: openings.to_vec(),
@@ -47,10 +44,7 @@ impl FakeWorker {
     /// The node does not answer, or refuses the token.
     pub async fn connect(node: &Node, token: &Token, hello: pb::Hello) -> Result<Self> {
         let (tx, rx) = mpsc::channel(16);
-        let first = pb::FromWorker {
-            hello: Some(hello),
-            ..Default::default()
-        };
+        let first = pb::FromWorker { hello: Some(hello), ..Default::default() };
         tx.send(first).await?;
         let mut client = WorkerGatewayClient::new(node.dial(token)?);
         let rx = client.connect(ReceiverStream::new(rx)).await?.into_inner();
@@ -63,9 +57,7 @@ impl FakeWorker {
     /// As [`FakeWorker::connect`], or the leader refuses the worker.
     pub async fn open_session(node: &Node, token: &Token, hello: pb::Hello) -> Result<Self> {
         let mut worker = Self::connect(node, token, hello).await?;
-        worker
-            .wait_for_message("welcome", |message| message.welcome.is_some())
-            .await?;
+        worker.wait_for_message("welcome", |message| message.welcome.is_some()).await?;
         Ok(worker)
     }
 
@@ -76,10 +68,7 @@ impl FakeWorker {
             let mut ticks = interval(Duration::from_secs(1));
             for seq in 1.. {
                 ticks.tick().await;
-                let batch = pb::FromWorker {
-                    heartbeat: Some(pb::Heartbeat { seq }),
-                    ..Default::default()
-                };
+                let batch = pb::FromWorker { heartbeat: Some(pb::Heartbeat { seq }), ..Default::default() };
                 if tx.send(batch).await.is_err() {
                     return;
                 }
@@ -112,9 +101,7 @@ impl FakeWorker {
     /// # Errors
     /// The worker is not refused.
     pub async fn wait_for_refusal(&mut self) -> Result<(String, bool)> {
-        let message = self
-            .wait_for_message("a refusal", |message| message.refused.is_some())
-            .await?;
+        let message = self.wait_for_message("a refusal", |message| message.refused.is_some()).await?;
         let refused = message.refused.unwrap_or_default();
         Ok((refused.reason, refused.new_journal))
     }
@@ -124,9 +111,7 @@ impl FakeWorker {
     /// # Errors
     /// There is no answer.
     pub async fn wait_for_recorded_attempts(&mut self) -> Result<Vec<pb::Attempt>> {
-        let message = self
-            .wait_for_message("a record", |message| !message.recorded.is_empty())
-            .await?;
+        let message = self.wait_for_message("a record", |message| !message.recorded.is_empty()).await?;
         Ok(message.recorded)
     }
 
@@ -135,14 +120,8 @@ impl FakeWorker {
     /// # Errors
     /// The leader does not end the stream.
     pub async fn leave(mut self) -> Result<()> {
-        let goodbye = pb::Goodbye {
-            empty: true,
-            ..Default::default()
-        };
-        let batch = pb::FromWorker {
-            goodbye: Some(goodbye),
-            ..Default::default()
-        };
+        let goodbye = pb::Goodbye { empty: true, ..Default::default() };
+        let batch = pb::FromWorker { goodbye: Some(goodbye), ..Default::default() };
         self.tx.send(batch).await?;
         self.wait_for_refusal().await.map(drop)
     }
@@ -152,9 +131,7 @@ impl FakeWorker {
     /// # Errors
     /// The stream ends before it.
     pub async fn wait_for_attempt(&mut self) -> Result<pb::Attempt> {
-        let message = self
-            .wait_for_message("a run", |message| !message.runs.is_empty())
-            .await?;
+        let message = self.wait_for_message("a run", |message| !message.runs.is_empty()).await?;
         message.runs[0].attempt.context("a run without an attempt")
     }
 
@@ -163,18 +140,9 @@ impl FakeWorker {
     /// # Errors
     /// The stream has ended.
     pub async fn complete(&self, attempt: pb::Attempt) -> Result<()> {
-        let result = pb::Result {
-            verdict: pb::Verdict::Success.into(),
-            ..Default::default()
-        };
-        let completed = pb::Completed {
-            attempt: Some(attempt),
-            result: Some(result),
-        };
-        let batch = pb::FromWorker {
-            completed: vec![completed],
-            ..Default::default()
-        };
+        let result = pb::Result { verdict: pb::Verdict::Success.into(), ..Default::default() };
+        let completed = pb::Completed { attempt: Some(attempt), result: Some(result) };
+        let batch = pb::FromWorker { completed: vec![completed], ..Default::default() };
         Ok(self.tx.send(batch).await?)
     }
 }

@@ -230,13 +230,7 @@ impl Cluster {
             "message": reason.map(|_| "the node was low on memory"),
             "containerStatuses": [{ "name": "job", "state": { "terminated": { "exitCode": code, "reason": cause } } }],
         });
-        let job_key = (
-            key.0.clone(),
-            pod["metadata"]["labels"]["job-name"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned(),
-        );
+        let job_key = (key.0.clone(), pod["metadata"]["labels"]["job-name"].as_str().unwrap_or_default().to_owned());
         let Some(job) = self.jobs.get_mut(&job_key) else {
             return true;
         };
@@ -262,12 +256,7 @@ impl Cluster {
         job["metadata"]["deletionTimestamp"] = json!("2027-01-01T00:00:00Z");
         let job = job.clone();
         let is_of_job = |pod: &Value| pod["metadata"]["labels"]["job-name"] == key.1.as_str();
-        let pods: Vec<_> = self
-            .pods
-            .iter()
-            .filter(|(_, pod)| is_of_job(pod))
-            .map(|(key, _)| key.clone())
-            .collect();
+        let pods: Vec<_> = self.pods.iter().filter(|(_, pod)| is_of_job(pod)).map(|(key, _)| key.clone()).collect();
         for pod in pods {
             self.end(&pod, KILLED_EXIT_CODE, None);
         }
@@ -290,10 +279,7 @@ fn apply_and_respond(cluster: &Shared, change: impl FnOnce(&mut Cluster) -> (Sta
 }
 
 fn not_found() -> (StatusCode, Value) {
-    (
-        StatusCode::NOT_FOUND,
-        json!({ "kind": "Status", "reason": "NotFound", "message": "not found" }),
-    )
+    (StatusCode::NOT_FOUND, json!({ "kind": "Status", "reason": "NotFound", "message": "not found" }))
 }
 
 async fn create(State(cluster): State<Shared>, Path(namespace): Path<String>, body: Bytes) -> Response {
@@ -314,26 +300,16 @@ async fn job(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -
 }
 
 async fn delete(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -> Response {
-    apply_and_respond(&cluster, |cluster| {
-        cluster.delete(&key).map_or_else(not_found, |job| (StatusCode::OK, job))
-    })
+    apply_and_respond(&cluster, |cluster| cluster.delete(&key).map_or_else(not_found, |job| (StatusCode::OK, job)))
 }
 
 async fn list(State(cluster): State<Shared>, Path(namespace): Path<String>, RawQuery(query): RawQuery) -> Response {
     let query = query.unwrap_or_default().replace("%3D", "=");
-    let job = query
-        .strip_prefix("labelSelector=job-name=")
-        .unwrap_or_default()
-        .to_owned();
+    let job = query.strip_prefix("labelSelector=job-name=").unwrap_or_default().to_owned();
     apply_and_respond(&cluster, |cluster| {
         let pods = cluster.pods.iter().filter(|((of, _), _)| *of == namespace);
-        let pods = pods
-            .map(|(_, pod)| pod)
-            .filter(|pod| pod["metadata"]["labels"]["job-name"] == job.as_str());
-        (
-            StatusCode::OK,
-            json!({ "kind": "PodList", "items": pods.cloned().collect::<Vec<_>>() }),
-        )
+        let pods = pods.map(|(_, pod)| pod).filter(|pod| pod["metadata"]["labels"]["job-name"] == job.as_str());
+        (StatusCode::OK, json!({ "kind": "PodList", "items": pods.cloned().collect::<Vec<_>>() }))
     })
 }
 
@@ -342,23 +318,12 @@ async fn log(State(cluster): State<Shared>, Path(key): Path<(String, String)>) -
     let Some(pod) = cluster.borrow().pods.get(&key).cloned() else {
         return apply_and_respond(&cluster, |_| not_found());
     };
-    let env = pod["spec"]["containers"][0]["env"]
-        .as_array()
-        .cloned()
-        .unwrap_or_default();
-    let run = env
-        .iter()
-        .find(|variable| variable["name"] == "SCHED_RUN")
-        .cloned()
-        .unwrap_or_default();
+    let env = pod["spec"]["containers"][0]["env"].as_array().cloned().unwrap_or_default();
+    let run = env.iter().find(|variable| variable["name"] == "SCHED_RUN").cloned().unwrap_or_default();
     let first = format!("runs {}\n", run["value"].as_str().unwrap_or_default());
     let mut changes = cluster.subscribe();
-    let has_ended = move |cluster: &Cluster| {
-        cluster
-            .pods
-            .get(&key)
-            .is_none_or(|pod| pod["status"]["phase"] != "Running")
-    };
+    let has_ended =
+        move |cluster: &Cluster| cluster.pods.get(&key).is_none_or(|pod| pod["status"]["phase"] != "Running");
     let second = async move {
         // The server lives as long as this stream.
         let _ = changes.wait_for(has_ended).await;

@@ -36,14 +36,7 @@ pub struct Report {
 
 impl std::fmt::Display for Report {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            name,
-            ops_per_second,
-            latency,
-            errors,
-            cost,
-            ..
-        } = self;
+        let Self { name, ops_per_second, latency, errors, cost, .. } = self;
         write!(f, "{name}: {ops_per_second:.0}/s, {latency}, {errors} errors, {cost}")?;
         if let Some(error) = &self.last_error {
             write!(f, "; last error: {error}")?;
@@ -75,21 +68,9 @@ pub struct Cost {
 
 impl std::fmt::Display for Cost {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self {
-            nodes_us_per_op,
-            generator_us_per_op,
-            foreign_cores,
-            peak_resident_mib: largest,
-            ..
-        } = self;
-        write!(
-            f,
-            "CPU per op {nodes_us_per_op:.0} µs in nodes and {generator_us_per_op:.0} µs in the generator, "
-        )?;
-        write!(
-            f,
-            "{foreign_cores:.2} cores used by others, {largest:.0} MiB in the largest node"
-        )
+        let Self { nodes_us_per_op, generator_us_per_op, foreign_cores, peak_resident_mib: largest, .. } = self;
+        write!(f, "CPU per op {nodes_us_per_op:.0} µs in nodes and {generator_us_per_op:.0} µs in the generator, ")?;
+        write!(f, "{foreign_cores:.2} cores used by others, {largest:.0} MiB in the largest node")
     }
 }
 
@@ -144,11 +125,7 @@ impl Meter {
                 .iter()
                 .filter_map(|pid| procfs::peak_resident_mib(*pid).ok())
                 .fold(0.0, f64::max),
-            resident_mib: self
-                .pids
-                .iter()
-                .filter_map(|pid| procfs::resident_mib(*pid).ok())
-                .collect(),
+            resident_mib: self.pids.iter().filter_map(|pid| procfs::resident_mib(*pid).ok()).collect(),
         };
         Ok((seconds, cost))
     }

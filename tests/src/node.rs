@@ -42,13 +42,7 @@ pub struct Site {
 impl Site {
     /// Creates a site with these addresses and defaults for the rest.
     pub fn new(client: String, peer: String) -> Self {
-        Self {
-            client,
-            peer,
-            data: None,
-            prefix: Vec::new(),
-            environment: Vec::new(),
-        }
+        Self { client, peer, data: None, prefix: Vec::new(), environment: Vec::new() }
     }
 }
 
@@ -81,13 +75,7 @@ impl Node {
     /// # Errors
     /// An address is invalid.
     pub fn new(folder: &Path, name: &str, site: Site, arguments: Vec<String>, keys: &Keys) -> Result<Self> {
-        let Site {
-            client,
-            peer,
-            data,
-            prefix,
-            environment,
-        } = site;
+        let Site { client, peer, data, prefix, environment } = site;
         let link = keys::dial(&client, keys.admin())?;
         let data = data.unwrap_or_else(|| folder.join(name));
         let log = folder.join(format!("{name}.log"));
@@ -129,11 +117,7 @@ impl Node {
     /// The node already runs, or cannot be started.
     pub fn start(&mut self) -> Result<()> {
         ensure!(self.child.is_none(), "{} runs already", self.name);
-        let log = OpenOptions::new()
-            .create(true)
-            .append(true)
-            .open(&self.log)
-            .context("the log file")?;
+        let log = OpenOptions::new().create(true).append(true).open(&self.log).context("the log file")?;
         let program = binaries::path("schednode")?;
         let mut command = match self.prefix.split_first() {
             Some((first, rest)) => {
@@ -143,15 +127,7 @@ impl Node {
             }
             None => Command::new(program),
         };
-        command.args([
-            "run",
-            "--name",
-            &self.name,
-            "--listen",
-            &self.client,
-            "--peer-listen",
-            &self.peer,
-        ]);
+        command.args(["run", "--name", &self.name, "--listen", &self.client, "--peer-listen", &self.peer]);
         command.arg("--data-dir").arg(&self.data).args(&self.arguments);
         if self.has_key {
             command.arg("--cluster-key-file").arg(self.keys.file()?);
@@ -214,10 +190,7 @@ impl Node {
     /// # Errors
     /// The node does not run, or does not end within the limit.
     pub async fn wait_for_exit(&mut self, limit: Duration) -> Result<ExitStatus> {
-        let child = self
-            .child
-            .as_mut()
-            .with_context(|| format!("{} does not run", self.name))?;
+        let child = self.child.as_mut().with_context(|| format!("{} does not run", self.name))?;
         let status = timeout(limit, child.wait()).await;
         let status = status.with_context(|| format!("{} has not ended within {limit:?}", self.name))??;
         self.child = None;
@@ -238,10 +211,7 @@ impl Node {
     /// # Errors
     /// The process has ended; the error contains the end of its log.
     pub fn check_alive(&mut self) -> Result<()> {
-        let child = self
-            .child
-            .as_mut()
-            .with_context(|| format!("{} does not run", self.name))?;
+        let child = self.child.as_mut().with_context(|| format!("{} does not run", self.name))?;
         if let Some(status) = child.try_wait()? {
             bail!("{} has ended by itself ({status}):\n{}", self.name, self.log_tail());
         }
@@ -273,10 +243,7 @@ impl Node {
     pub fn api_as_member(&self) -> Result<SchedulerClient<Link>> {
         let admin = self.keys.admin();
         let endpoint = keys::endpoint(&self.client, admin.cluster, Some(&self.certificate()?))?;
-        Ok(SchedulerClient::new(InterceptedService::new(
-            endpoint.connect_lazy(),
-            admin.into(),
-        )))
+        Ok(SchedulerClient::new(InterceptedService::new(endpoint.connect_lazy(), admin.into())))
     }
 
     /// Returns the certificate that the node shows to other nodes, from the keys in its data folder.
@@ -297,15 +264,8 @@ impl Node {
     /// The node has never started.
     pub fn id(&self) -> Result<u64> {
         let log = self.log()?;
-        let greeting = |line: &str| {
-            line.strip_prefix("schednode ")?
-                .split(", node ")
-                .nth(1)?
-                .split(',')
-                .next()?
-                .parse()
-                .ok()
-        };
+        let greeting =
+            |line: &str| line.strip_prefix("schednode ")?.split(", node ").nth(1)?.split(',').next()?.parse().ok();
         let number = log.lines().rev().find_map(greeting);
         number.with_context(|| format!("{} has not printed its number", self.name))
     }

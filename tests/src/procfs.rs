@@ -13,12 +13,7 @@ const TICKS_PER_SECOND: f64 = 100.0;
 /// No such process.
 pub fn cpu_seconds(pid: u32) -> Result<f64> {
     let fields = stat(pid)?;
-    let ticks = |index: usize| {
-        fields
-            .split_whitespace()
-            .nth(index)
-            .and_then(|field| field.parse::<f64>().ok())
-    };
+    let ticks = |index: usize| fields.split_whitespace().nth(index).and_then(|field| field.parse::<f64>().ok());
     let times = ticks(11).zip(ticks(12));
     let (user, system) = times.with_context(|| format!("process {pid} has no times: {fields}"))?;
     Ok((user + system) / TICKS_PER_SECOND)
@@ -73,10 +68,7 @@ pub fn supervisors(data: &Path) -> Result<Vec<u32>> {
     for entry in std::fs::read_dir("/proc").context("/proc")? {
         let entry = entry?;
         // Other processes may end meanwhile.
-        let mut files = std::fs::read_dir(entry.path().join("fd"))
-            .into_iter()
-            .flatten()
-            .flatten();
+        let mut files = std::fs::read_dir(entry.path().join("fd")).into_iter().flatten().flatten();
         if let Some(pid) = entry.file_name().to_str().and_then(|name| name.parse().ok())
             && files.any(|file| std::fs::read_link(file.path()).is_ok_and(|path| path.starts_with(&attempts)))
         {
@@ -158,10 +150,7 @@ pub fn loopback_bytes() -> Result<f64> {
 /// Reads the number after a name in a `/proc` file.
 fn read_numeric_field(path: &str, name: &str) -> Result<f64> {
     let text = std::fs::read_to_string(path).with_context(|| path.to_owned())?;
-    let line = text
-        .lines()
-        .find_map(|line| line.strip_prefix(name))
-        .with_context(|| format!("{path}: no {name}"))?;
+    let line = text.lines().find_map(|line| line.strip_prefix(name)).with_context(|| format!("{path}: no {name}"))?;
     let number = line.split_whitespace().next().unwrap_or_default();
     number.parse().with_context(|| format!("{path}: {name}{line}"))
 }
@@ -173,15 +162,8 @@ fn read_numeric_field(path: &str, name: &str) -> Result<f64> {
 pub fn machine_busy_seconds() -> Result<f64> {
     let text = std::fs::read_to_string("/proc/stat").context("/proc/stat")?;
     let line = text.lines().next().context("/proc/stat is empty")?;
-    let fields: Vec<f64> = line
-        .split_whitespace()
-        .skip(1)
-        .filter_map(|field| field.parse().ok())
-        .collect();
+    let fields: Vec<f64> = line.split_whitespace().skip(1).filter_map(|field| field.parse().ok()).collect();
     // user, nice, system, irq, softirq. Without idle, iowait, and guest time, which is already in user time.
-    let busy = [0, 1, 2, 5, 6]
-        .iter()
-        .filter_map(|index| fields.get(*index))
-        .sum::<f64>();
+    let busy = [0, 1, 2, 5, 6].iter().filter_map(|index| fields.get(*index)).sum::<f64>();
     Ok(busy / TICKS_PER_SECOND)
 }

@@ -55,12 +55,7 @@ impl Recorder {
         let starts = Arc::new(Mutex::new(Vec::new()));
         let (counted, count) = watch::channel(0);
         let listener = tokio::spawn(listen(receiver, Arc::clone(&starts), counted));
-        Ok(Self {
-            pipe,
-            starts,
-            count,
-            listener,
-        })
+        Ok(Self { pipe, starts, count, listener })
     }
 
     /// Returns the command line of a task that reports its start with a note. The note must not contain spaces.

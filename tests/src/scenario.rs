@@ -12,29 +12,17 @@ use tokio::time::timeout;
 /// # Panics
 /// If the test fails.
 pub fn scenario(plan: Plan, limit: Duration, test: impl AsyncFnOnce(&mut Cluster) -> Result<()>) {
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build();
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.unwrap_or_else(|error| panic!("no runtime: {error}"));
     let start = Instant::now();
     runtime.block_on(async {
         let mut cluster = LogsOnPanic(Cluster::new(plan).await.unwrap_or_else(|error| panic!("{error:?}")));
         let formed = start.elapsed();
-        let result = timeout(limit, test(&mut cluster.0))
-            .await
-            .with_context(|| format!("not done within {limit:?}"));
-        if let Err(error) = result
-            .and_then(|result| result)
-            .and_then(|()| check_no_consensus_stall(&cluster.0))
-        {
+        let result = timeout(limit, test(&mut cluster.0)).await.with_context(|| format!("not done within {limit:?}"));
+        if let Err(error) = result.and_then(|result| result).and_then(|()| check_no_consensus_stall(&cluster.0)) {
             panic!("{error:?}");
         }
-        eprintln!(
-            "formed in {:.1} s, all took {:.1} s",
-            formed.as_secs_f64(),
-            start.elapsed().as_secs_f64()
-        );
+        eprintln!("formed in {:.1} s, all took {:.1} s", formed.as_secs_f64(), start.elapsed().as_secs_f64());
     });
 }
 

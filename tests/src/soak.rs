@@ -87,19 +87,14 @@ impl SoakResult {
         let mean = |of: &dyn Fn(&ResourceSample) -> f64| looks.iter().map(of).sum::<f64>() / count;
         let (time, level) = (mean(&|look| look.at_s), mean(&value));
         let along: f64 = looks.iter().map(|look| (look.at_s - time).powi(2)).sum();
-        let both: f64 = looks
-            .iter()
-            .map(|look| (look.at_s - time) * (value(look) - level))
-            .sum();
+        let both: f64 = looks.iter().map(|look| (look.at_s - time) * (value(look) - level)).sum();
         both / along * 3600.0 / level * 100.0
     }
 
     /// Returns the lowest and highest value after the warm-up.
     pub fn range(&self, value: impl Fn(&ResourceSample) -> f64) -> (f64, f64) {
         let values = self.samples_after_warm_up().iter().map(value);
-        values.fold((f64::MAX, f64::MIN), |(least, most), value| {
-            (least.min(value), most.max(value))
-        })
+        values.fold((f64::MAX, f64::MIN), |(least, most), value| (least.min(value), most.max(value)))
     }
 }
 
@@ -149,12 +144,7 @@ async fn load_and_kill(cluster: &mut Cluster, length: Duration) -> Result<SoakRe
     for node in &cluster.nodes {
         let log = node.log()?;
         for fatal in ["panicked at", "the replica failed"] {
-            ensure!(
-                !log.contains(fatal),
-                "{} says {fatal:?}: {}",
-                node.name,
-                node.log_tail()
-            );
+            ensure!(!log.contains(fatal), "{} says {fatal:?}: {}", node.name, node.log_tail());
         }
     }
     Ok(soaked)
@@ -165,15 +155,9 @@ async fn submit_recurring_tasks(cluster: &Cluster) -> Result<()> {
     let client = cluster.client()?;
     for number in 0..RECURRING_TASKS {
         let anchor = i64::try_from(number * EVERY_MS / RECURRING_TASKS)?;
-        let form = Form::Every(v1::EverySchedule {
-            every_ms: EVERY_MS,
-            anchor_unix_ms: Some(anchor),
-        });
+        let form = Form::Every(v1::EverySchedule { every_ms: EVERY_MS, anchor_unix_ms: Some(anchor) });
         let task = tasks::task(form, tasks::sample(0, 0));
-        client
-            .submit(tasks::submission(task)?)
-            .await
-            .context("a recurring task")?;
+        client.submit(tasks::submission(task)?).await.context("a recurring task")?;
     }
     Ok(())
 }
@@ -210,10 +194,7 @@ struct Load {
 
 impl Load {
     fn start(cluster: &Cluster) -> Result<Self> {
-        let options = Options {
-            deadline: Duration::from_secs(30),
-            ..Options::default()
-        };
+        let options = Options { deadline: Duration::from_secs(30), ..Options::default() };
         let client = cluster.client_with(options)?;
         let (acknowledged, stop) = (Arc::new(AtomicU64::new(0)), CancellationToken::new());
         let mut callers = JoinSet::new();
@@ -234,11 +215,7 @@ impl Load {
                 Ok(failed)
             });
         }
-        Ok(Self {
-            acknowledged,
-            stop,
-            callers,
-        })
+        Ok(Self { acknowledged, stop, callers })
     }
 
     /// Stops and returns the number of acknowledged and failed calls.
@@ -260,12 +237,7 @@ mod tests {
     fn run_of(minutes: u32, level: fn(u32) -> f64) -> SoakResult {
         SoakResult {
             looks: (0..minutes * 12)
-                .map(|n| ResourceSample {
-                    at_s: f64::from(n) * 5.0,
-                    resident_mib: level(n),
-                    files: 100,
-                    disk_mib: 1.0,
-                })
+                .map(|n| ResourceSample { at_s: f64::from(n) * 5.0, resident_mib: level(n), files: 100, disk_mib: 1.0 })
                 .collect(),
             ..SoakResult::default()
         }

@@ -21,9 +21,7 @@ pub fn now_ms() -> i64 {
 
 /// Formats a time as the command line does.
 pub fn rfc3339(ms: i64) -> String {
-    DateTime::from_timestamp_millis(ms)
-        .unwrap_or_default()
-        .to_rfc3339_opts(SecondsFormat::Millis, true)
+    DateTime::from_timestamp_millis(ms).unwrap_or_default().to_rfc3339_opts(SecondsFormat::Millis, true)
 }
 
 /// Parses a time printed by the command line.
@@ -38,32 +36,19 @@ pub fn parse_rfc3339_ms(text: &str) -> anyhow::Result<i64> {
 pub fn request_key() -> v1::RequestKey {
     let expires_at_unix_ms = now_ms().saturating_add(i64::try_from(REQUEST_KEY_LIFETIME.as_millis()).unwrap_or(0));
     let (nonce_high, nonce_low) = rand::rng().random();
-    v1::RequestKey {
-        key: Some(Key::Client(v1::ClientKey {
-            expires_at_unix_ms,
-            nonce_high,
-            nonce_low,
-        })),
-    }
+    v1::RequestKey { key: Some(Key::Client(v1::ClientKey { expires_at_unix_ms, nonce_high, nonce_low })) }
 }
 
 /// Returns a unique request key that works whatever the clocks say.
 pub fn caller_request_key() -> v1::RequestKey {
     let namespace = String::new();
     let key = format!("{:032x}", rand::rng().random::<u128>());
-    v1::RequestKey {
-        key: Some(Key::Caller(v1::CallerKey { namespace, key })),
-    }
+    v1::RequestKey { key: Some(Key::Caller(v1::CallerKey { namespace, key })) }
 }
 
 /// Returns a request to submit a task.
 pub fn submit_request(task: v1::TaskSpec) -> v1::SubmitRequest {
-    v1::SubmitRequest {
-        request: Some(request_key()),
-        task: Some(task),
-        late_ok: false,
-        document: None,
-    }
+    v1::SubmitRequest { request: Some(request_key()), task: Some(task), late_ok: false, document: None }
 }
 
 /// Returns a task with default settings.
@@ -82,10 +67,7 @@ pub fn task_due_tomorrow(payload: usize) -> v1::TaskSpec {
 
 /// Returns a task that runs at once and fails. Its name is `fails-NUMBER`.
 pub fn failing_task(number: usize) -> v1::TaskSpec {
-    let once = v1::Param {
-        key: "tries".to_owned(),
-        value: "1".to_owned(),
-    };
+    let once = v1::Param { key: "tries".to_owned(), value: "1".to_owned() };
     v1::TaskSpec {
         name: Some(format!("fails-{number}")),
         policy: vec![once],
@@ -100,21 +82,14 @@ pub fn schedule_at(at_unix_ms: i64) -> Form {
 
 /// Returns an action that starts a process.
 pub fn command(argv: Vec<String>) -> Kind {
-    Kind::Command(v1::CommandAction {
-        argv,
-        ..v1::CommandAction::default()
-    })
+    Kind::Command(v1::CommandAction { argv, ..v1::CommandAction::default() })
 }
 
 /// Returns an action that succeeds after `duration_ms`. Its payload is random, because repeated bytes would be compressed on disk.
 pub fn sample(duration_ms: u64, payload: usize) -> Kind {
     let mut bytes = vec![0; payload];
     rand::rng().fill_bytes(&mut bytes);
-    Kind::Sample(v1::SampleAction {
-        succeed: true,
-        duration_ms,
-        payload: bytes.into(),
-    })
+    Kind::Sample(v1::SampleAction { succeed: true, duration_ms, payload: bytes.into() })
 }
 
 /// Converts a task for the client library.

@@ -55,10 +55,7 @@ impl Worker {
         ensure!(self.child.is_none(), "{} runs already", self.name);
         let log = OpenOptions::new().create(true).append(true).open(&self.log)?;
         let mut command = Command::new(binaries::path("schedworker")?);
-        command
-            .args(["--name", &self.name, "--data-dir"])
-            .arg(&self.data)
-            .args(&self.arguments);
+        command.args(["--name", &self.name, "--data-dir"]).arg(&self.data).args(&self.arguments);
         match &self.token {
             Some(token) => {
                 keys::isolate_environment(&mut command, &self.log.with_extension("home"));
@@ -82,10 +79,7 @@ impl Worker {
     /// # Errors
     /// The worker does not run.
     pub fn pid(&self) -> Result<u32> {
-        let child = self
-            .child
-            .as_ref()
-            .with_context(|| format!("{} does not run", self.name))?;
+        let child = self.child.as_ref().with_context(|| format!("{} does not run", self.name))?;
         child.id().with_context(|| format!("{} has ended", self.name))
     }
 
@@ -103,9 +97,7 @@ impl Worker {
     /// The worker does not run, or does not end within the limit.
     pub async fn wait_for_exit(&mut self, cluster: &mut Cluster, limit: Duration) -> Result<ExitStatus> {
         let group = self.pid()?;
-        let Some(child) = self.child.as_mut() else {
-            bail!("{} does not run", self.name)
-        };
+        let Some(child) = self.child.as_mut() else { bail!("{} does not run", self.name) };
         let status = timeout(limit, child.wait()).await;
         let status =
             status.with_context(|| format!("{} has not ended within {limit:?}:\n{}", self.name, self.log()))??;

@@ -57,9 +57,7 @@ async fn run(cluster: &mut Cluster, script: &str) -> Result<()> {
     while let Some(line) = lines.next_line().await? {
         match line.strip_prefix('@') {
             Some(wish) => {
-                let answer = handle_script_request(cluster, wish)
-                    .await
-                    .with_context(|| format!("{line}\n{shown}"))?;
+                let answer = handle_script_request(cluster, wish).await.with_context(|| format!("{line}\n{shown}"))?;
                 answers.write_all(format!("{answer}\n").as_bytes()).await?;
             }
             None => {
@@ -85,9 +83,7 @@ async fn handle_script_request(cluster: &mut Cluster, wish: &str) -> Result<Stri
         "start" => cluster.start(number)?,
         "ready" => cluster.wait_until_ready().await?,
         "fail" => {
-            return Ok(figures::submit_all(cluster, number, tasks::failing_task)
-                .await?
-                .to_string());
+            return Ok(figures::submit_all(cluster, number, tasks::failing_task).await?.to_string());
         }
         _ => bail!("expected leader, port, kill, start, ready or fail"),
     }
@@ -142,9 +138,7 @@ fn logins_and_forms_cannot_be_stolen() {
 #[test]
 fn people_sign_on_through_any_node_and_get_the_roles_of_their_groups() -> Result<()> {
     let sites = sched_tests::cluster::loopback_sites(3)?;
-    let plan = Plan::nodes(3)
-        .with_option("--web-url", &format!("https://{}", sites[1].client))
-        .with_sites(sites);
+    let plan = Plan::nodes(3).with_option("--web-url", &format!("https://{}", sites[1].client)).with_sites(sites);
     scenario(plan, SHORT_TIMEOUT, async |cluster| run(cluster, "sign-on.mjs").await);
     Ok(())
 }
@@ -155,12 +149,8 @@ fn new_user_hears_of_a_failure_and_mends_it_in_the_browser() -> Result<()> {
         return Ok(());
     }
     let sites = sched_tests::cluster::loopback_sites(1)?;
-    let plan = Plan::nodes(1)
-        .with_option("--web-url", &format!("https://{}", sites[0].client))
-        .with_sites(sites);
-    scenario(plan, SHORT_TIMEOUT, async |cluster| {
-        run(cluster, "first-alert.mjs").await
-    });
+    let plan = Plan::nodes(1).with_option("--web-url", &format!("https://{}", sites[0].client)).with_sites(sites);
+    scenario(plan, SHORT_TIMEOUT, async |cluster| run(cluster, "first-alert.mjs").await);
     Ok(())
 }
 

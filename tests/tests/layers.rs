@@ -25,14 +25,7 @@ fn circles(graph: &Graph) -> Vec<BTreeSet<&String>> {
     let reachable = |start: &String| {
         let (mut found, mut open) = (BTreeSet::new(), vec![start.clone()]);
         while let Some(part) = open.pop() {
-            open.extend(
-                graph
-                    .get(&part)
-                    .into_iter()
-                    .flatten()
-                    .filter(|used| found.insert(*used))
-                    .cloned(),
-            );
+            open.extend(graph.get(&part).into_iter().flatten().filter(|used| found.insert(*used)).cloned());
         }
         found
     };
@@ -61,13 +54,7 @@ fn read_modules(folder: &Path, parent: &str, modules: &mut BTreeMap<String, Stri
         } else {
             let text = fs::read_to_string(&path).expect("a text");
             let lines = text.split("\nmod tests {").next().unwrap_or_default().lines();
-            modules.insert(
-                module,
-                lines
-                    .filter_map(|line| line.split("//").next())
-                    .collect::<Vec<_>>()
-                    .join("\n"),
-            );
+            modules.insert(module, lines.filter_map(|line| line.split("//").next()).collect::<Vec<_>>().join("\n"));
         }
     }
 }
@@ -80,17 +67,9 @@ fn paths(code: &str) -> Vec<String> {
             current.push(c);
             continue;
         }
-        let path = format!(
-            "{}{}",
-            prefixes.last().map_or("", String::as_str),
-            std::mem::take(&mut current)
-        );
+        let path = format!("{}{}", prefixes.last().map_or("", String::as_str), std::mem::take(&mut current));
         match c {
-            '{' => prefixes.push(if path.ends_with("::") {
-                path.clone()
-            } else {
-                String::new()
-            }),
+            '{' => prefixes.push(if path.ends_with("::") { path.clone() } else { String::new() }),
             '}' => drop(prefixes.pop()),
             _ => {}
         }
@@ -121,10 +100,7 @@ fn module_graph(package: &str) -> Graph {
             !statement.starts_with("pub use ") && !statement.starts_with("pub(crate) use ")
         });
         let paths = paths(&statements.collect::<String>());
-        (
-            module.clone(),
-            paths.iter().filter_map(|path| resolve(module, path)).collect(),
-        )
+        (module.clone(), paths.iter().filter_map(|path| resolve(module, path)).collect())
     };
     modules.iter().map(used).collect()
 }
@@ -138,11 +114,7 @@ fn crates_depend_only_on_lower_layers() {
         Some((name.to_owned(), format!("{}/", rest.split('"').next()?)))
     };
     let folders: BTreeMap<String, String> = workspace.lines().filter_map(folder_of).collect();
-    let layer = |folder: &str| {
-        LAYERS
-            .iter()
-            .rposition(|row| row.iter().any(|top| folder.starts_with(top)))
-    };
+    let layer = |folder: &str| LAYERS.iter().rposition(|row| row.iter().any(|top| folder.starts_with(top)));
     let top = |folder: &str| folder.split('/').next().map(str::to_owned);
     let mut checked = 0;
     for folder in folders.values().map(String::as_str).chain(["node/", "cli/"]) {
@@ -150,10 +122,7 @@ fn crates_depend_only_on_lower_layers() {
         let manifest = read(&format!("{folder}Cargo.toml"));
         let dependencies = manifest.split("[dev-dependencies]").next().unwrap_or_default().lines();
         for used in dependencies.filter_map(|line| folders.get(line.split(' ').next()?)) {
-            assert!(
-                top(used) == top(folder) || layer(used) > Some(own),
-                "{folder} may not use {used}"
-            );
+            assert!(top(used) == top(folder) || layer(used) > Some(own), "{folder} may not use {used}");
             checked += 1;
         }
     }

@@ -27,11 +27,7 @@ async fn run_old_cli(cluster: &Cluster, release: &str, arguments: &[&str]) -> Re
     cluster.keys.set_credentials(&mut command);
     command.env("SCHED_ENDPOINT", cluster.endpoints().join(","));
     let output = command.arg("--deadline=30s").args(arguments).output().await?;
-    ensure!(
-        output.status.success(),
-        "{arguments:?}: {}",
-        String::from_utf8_lossy(&output.stderr)
-    );
+    ensure!(output.status.success(), "{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     Ok(String::from_utf8(output.stdout)?)
 }
 
@@ -52,10 +48,7 @@ async fn serve_both_clients(cluster: &mut Cluster, node: usize, release: &str, n
     let stored = run_old_cli(cluster, release, &["export", "-n", namespace]).await?;
     cluster.cli_ok(&submit).await?;
     let again = run_old_cli(cluster, release, &["export", "-n", namespace]).await?;
-    ensure!(
-        again == stored,
-        "the releases read a file differently:\n{stored}\n{again}"
-    );
+    ensure!(again == stored, "the releases read a file differently:\n{stored}\n{again}");
     cluster.run_sample_task().await
 }
 
@@ -63,9 +56,7 @@ async fn serve_both_clients(cluster: &mut Cluster, node: usize, release: &str, n
 fn nodes_of_two_releases_serve_together() {
     let release = std::env::var(OLD_RELEASE_VARIABLE).expect("the folder of the old release; run `make mixed`");
     // The shell gets the new program as its first argument, and runs the old one instead.
-    let old = ["sh", "-c", &format!("shift; exec '{release}/schednode' \"$@\""), "sh"]
-        .map(str::to_owned)
-        .to_vec();
+    let old = ["sh", "-c", &format!("shift; exec '{release}/schednode' \"$@\""), "sh"].map(str::to_owned).to_vec();
     let plan = Plan::nodes(3).not_started();
     scenario(plan, Duration::from_secs(300), async |cluster| {
         for node in 0..3 {

@@ -47,18 +47,10 @@ fn sources() -> Vec<Source> {
         read(&top, &top.join(folder), &mut found).unwrap_or_else(|error| panic!("{folder}: {error:?}"));
     }
     let files = std::fs::read_dir(&top).expect("the repository can be listed");
-    for path in files
-        .map(|entry| entry.expect("an entry").path())
-        .filter(|path| path.is_file())
-    {
+    for path in files.map(|entry| entry.expect("an entry").path()).filter(|path| path.is_file()) {
         read(&top, &path, &mut found).unwrap_or_else(|error| panic!("{}: {error:?}", path.display()));
     }
-    assert!(
-        found.len() > 50,
-        "only {} files found in {}",
-        found.len(),
-        top.display()
-    );
+    assert!(found.len() > 50, "only {} files found in {}", found.len(), top.display());
     found
 }
 
@@ -74,11 +66,7 @@ fn read(top: &Path, path: &Path, found: &mut Vec<Source>) -> Result<()> {
     } else if path.exists() {
         // Files that are not UTF-8 are data.
         if let Ok(text) = String::from_utf8(std::fs::read(path)?) {
-            let path = path
-                .strip_prefix(top)?
-                .to_str()
-                .context("a file name that is not UTF-8")?
-                .to_owned();
+            let path = path.strip_prefix(top)?.to_str().context("a file name that is not UTF-8")?.to_owned();
             found.push(Source { path, text });
         }
     }
@@ -96,10 +84,7 @@ fn assert_words_absent(rule: &str, words: &[&str], applies: impl Fn(&str) -> boo
     let sources = sources();
     assert_no_violations(
         rule,
-        sources
-            .iter()
-            .filter(|s| s.is_rust() && applies(&s.path))
-            .flat_map(|s| s.find_words(words)),
+        sources.iter().filter(|s| s.is_rust() && applies(&s.path)).flat_map(|s| s.find_words(words)),
     );
 }
 
@@ -110,11 +95,7 @@ fn no_ignored_tests_or_todos() {
     let words = [concat!("TO", "DO"), concat!("FIX", "ME"), concat!("XX", "X:")];
     let sources = sources();
     let marks = sources.iter().filter(|s| s.is_rust()).flat_map(|source| {
-        let lines = source
-            .text
-            .lines()
-            .enumerate()
-            .filter(|(_, line)| words.iter().any(|word| line.contains(word)));
+        let lines = source.text.lines().enumerate().filter(|(_, line)| words.iter().any(|word| line.contains(word)));
         lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
     });
     assert_no_violations("open work belongs into an issue, not a comment", marks);
@@ -124,15 +105,11 @@ fn no_ignored_tests_or_todos() {
 fn no_blocking_sleeps() {
     let rule = "wait for an event, or until a point in time with tokio's timer";
     // The supervisor is a separate process that has nothing else to do. Its tests have no runtime, and attempt files have no events.
-    assert_words_absent(rule, &[concat!("thread::", "sleep")], |path| {
-        !path.starts_with("worker/supervisor/")
-    });
+    assert_words_absent(rule, &[concat!("thread::", "sleep")], |path| !path.starts_with("worker/supervisor/"));
     // A test that sleeps for a fixed time is slow when it passes, and fails on a slow machine.
-    assert_words_absent(
-        rule,
-        &[concat!("sleep", "(Duration"), concat!("time::", "sleep(")],
-        |path| path.starts_with("tests/tests/"),
-    );
+    assert_words_absent(rule, &[concat!("sleep", "(Duration"), concat!("time::", "sleep(")], |path| {
+        path.starts_with("tests/tests/")
+    });
 }
 
 #[test]
@@ -149,27 +126,13 @@ fn core_has_no_clock_randomness_or_io() {
         "rand::",
         "getrandom",
     ];
-    assert_words_absent("core depends only on its inputs", &words, |path| {
-        path.starts_with("core/src/")
-    });
-    assert_words_absent("core uses no unordered maps", &["HashMap", "HashSet"], |path| {
-        path.starts_with("core/src/")
-    });
+    assert_words_absent("core depends only on its inputs", &words, |path| path.starts_with("core/src/"));
+    assert_words_absent("core uses no unordered maps", &["HashMap", "HashSet"], |path| path.starts_with("core/src/"));
 }
 
 #[test]
 fn engine_has_no_clock_randomness_or_io() {
-    let words = [
-        "SystemTime",
-        "Instant",
-        "std::fs",
-        "std::env",
-        "std::net",
-        "std::thread",
-        "rand::",
-        "tokio",
-        "async",
-    ];
+    let words = ["SystemTime", "Instant", "std::fs", "std::env", "std::net", "std::thread", "rand::", "tokio", "async"];
     assert_words_absent("the engine depends only on its inputs", &words, |path| {
         path.starts_with("clients/engine/src/")
     });
@@ -180,25 +143,12 @@ fn only_one_file_reads_the_wall_clock() {
     let rule = "only node/src/clock.rs reads the wall clock, and clients/rust/src/clock.rs for workers";
     assert_words_absent(
         rule,
-        &[
-            "SystemTime::now",
-            "UNIX_EPOCH.elapsed",
-            "Utc::now",
-            "Local::now",
-            "Timestamp::now",
-        ],
+        &["SystemTime::now", "UNIX_EPOCH.elapsed", "Utc::now", "Local::now", "Timestamp::now"],
         |path| {
-            let daemon = [
-                "storage/src/",
-                "proto/src/",
-                "trust/src/",
-                "raft/src/",
-                "worker/src/",
-                "web/src/",
-                "node/src/",
-            ]
-            .iter()
-            .any(|folder| path.starts_with(folder));
+            let daemon =
+                ["storage/src/", "proto/src/", "trust/src/", "raft/src/", "worker/src/", "web/src/", "node/src/"]
+                    .iter()
+                    .any(|folder| path.starts_with(folder));
             daemon && path != "node/src/clock.rs" && !path.contains("/tests/")
         },
     );
@@ -225,26 +175,15 @@ fn core_dependencies_are_known() {
         "thiserror",
     ]);
     let sources = sources();
-    let manifest = sources
-        .iter()
-        .find(|s| s.path == "core/Cargo.toml")
-        .expect("core has a manifest");
-    let new: Vec<_> = dependencies(&manifest.text)
-        .into_iter()
-        .filter(|name| !known.contains(name.as_str()))
-        .collect();
+    let manifest = sources.iter().find(|s| s.path == "core/Cargo.toml").expect("core has a manifest");
+    let new: Vec<_> = dependencies(&manifest.text).into_iter().filter(|name| !known.contains(name.as_str())).collect();
     assert!(new.is_empty(), "a new dependency of core is a design change: {new:?}");
 }
 
 /// Returns the names under `[dependencies]`.
 fn dependencies(manifest: &str) -> Vec<String> {
-    let lines = manifest
-        .lines()
-        .skip_while(|line| line.trim() != "[dependencies]")
-        .skip(1);
-    let lines = lines
-        .take_while(|line| !line.starts_with('['))
-        .filter(|line| !line.starts_with('#'));
+    let lines = manifest.lines().skip_while(|line| line.trim() != "[dependencies]").skip(1);
+    let lines = lines.take_while(|line| !line.starts_with('[')).filter(|line| !line.starts_with('#'));
     lines
         .filter_map(|line| line.split_once('='))
         .map(|(name, _)| name.trim().trim_end_matches(".workspace").to_owned())
@@ -268,12 +207,7 @@ fn versions_appear_only_in_the_workspace_manifest() {
 
 #[test]
 fn no_machine_specific_paths() {
-    let words = [
-        concat!("/ro", "ot/"),
-        concat!("/wo", "rk/"),
-        concat!("/ho", "me/"),
-        concat!("/Us", "ers/"),
-    ];
+    let words = [concat!("/ro", "ot/"), concat!("/wo", "rk/"), concat!("/ho", "me/"), concat!("/Us", "ers/")];
     let sources = sources();
     let places = sources.iter().filter(|s| s.path != "Cargo.lock").flat_map(|source| {
         let lines = source.text.lines().enumerate();
@@ -301,22 +235,12 @@ fn no_registry_is_configured() {
         concat!("index.", "crates.io"),
     ];
     let sources = sources();
-    let places = sources
-        .iter()
-        .filter(|s| !s.path.ends_with(".lock"))
-        .flat_map(|source| {
-            let lines = source
-                .text
-                .lines()
-                .enumerate()
-                .filter(|(_, line)| words.iter().any(|word| line.contains(word)));
-            lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
-        });
+    let places = sources.iter().filter(|s| !s.path.ends_with(".lock")).flat_map(|source| {
+        let lines = source.text.lines().enumerate().filter(|(_, line)| words.iter().any(|word| line.contains(word)));
+        lines.map(|(index, line)| format!("{}:{}: {}", source.path, index + 1, line.trim()))
+    });
     assert_no_violations("no registry of one machine", places);
-    let lock = sources
-        .iter()
-        .find(|s| s.path == "Cargo.lock")
-        .expect("Cargo.lock is committed");
+    let lock = sources.iter().find(|s| s.path == "Cargo.lock").expect("Cargo.lock is committed");
     let other = lock
         .text
         .lines()
@@ -327,11 +251,7 @@ fn no_registry_is_configured() {
 #[test]
 fn every_crate_forbids_unsafe_code() {
     let sources = sources();
-    let roots = sources.iter().filter(|s| {
-        ["/src/lib.rs", "/src/main.rs"]
-            .iter()
-            .any(|root| s.path.ends_with(root))
-    });
+    let roots = sources.iter().filter(|s| ["/src/lib.rs", "/src/main.rs"].iter().any(|root| s.path.ends_with(root)));
     // The workspace denies unsafe code; each crate root must repeat it.
     let wrong =
         roots.filter(|s| !s.text.contains("#![forbid(unsafe_code)]") && !s.text.contains("#![deny(unsafe_code)]"));
@@ -340,9 +260,7 @@ fn every_crate_forbids_unsafe_code() {
         .iter()
         .filter(|s| s.is_rust() && s.path != "tests/tests/tidy.rs")
         .flat_map(|s| s.find_words(&["unsafe {", "unsafe fn", "unsafe impl", "#[unsafe("]));
-    let holes: Vec<String> = holes
-        .filter(|place| !place.starts_with("worker/supervisor/src/"))
-        .collect();
+    let holes: Vec<String> = holes.filter(|place| !place.starts_with("worker/supervisor/src/")).collect();
     assert_no_violations("unsafe code is in the supervisor or nowhere", holes);
 }
 
@@ -427,10 +345,7 @@ fn example_task_names_do_not_collide_with_documented_tasks() {
     let sources = sources();
     let file = sched_tests::binaries::repository().join("examples/tasks.yaml");
     let examples = std::fs::read_to_string(file).expect("the example file");
-    let names: BTreeSet<&str> = examples
-        .lines()
-        .filter_map(|line| line.strip_prefix("- name: "))
-        .collect();
+    let names: BTreeSet<&str> = examples.lines().filter_map(|line| line.strip_prefix("- name: ")).collect();
     assert!(!names.is_empty(), "the example file names no task");
     let mut places = Vec::new();
     for source in sources.iter().filter(|source| source.path.ends_with(".md")) {
@@ -480,22 +395,20 @@ fn documented_flags_exist() {
     for source in sources().iter().filter(|s| s.path.ends_with(".md")) {
         for (index, line) in source.text.lines().enumerate() {
             for shown in commands(line) {
-                places
-                    .entry(shown)
-                    .or_insert_with(|| format!("{}:{}", source.path, index + 1));
+                places.entry(shown).or_insert_with(|| format!("{}:{}", source.path, index + 1));
             }
         }
     }
     let mut wrong = Vec::new();
     for (shown, place) in places {
         let help = help(shown.program, &shown.verb).unwrap_or_else(|error| panic!("{place}: {error:?}"));
-        wrong.extend(shown.flags.iter().filter(|flag| !has_flag(&help, flag)).map(|flag| {
-            format!(
-                "{place}: `{} {}` has no flag {flag}",
-                shown.program,
-                shown.verb.join(" ")
-            )
-        }));
+        wrong.extend(
+            shown
+                .flags
+                .iter()
+                .filter(|flag| !has_flag(&help, flag))
+                .map(|flag| format!("{place}: `{} {}` has no flag {flag}", shown.program, shown.verb.join(" "))),
+        );
     }
     assert_no_violations("flags in the documentation must exist", wrong);
 }
@@ -509,14 +422,8 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
                 continue;
             }
             // Up to the end of the quote or command, or to the task's own command line.
-            let rest = line[at + program.len()..]
-                .split(['`', '|', ';', '#'])
-                .next()
-                .unwrap_or_default();
-            let words: Vec<&str> = rest
-                .split_whitespace()
-                .take_while(|word| *word != "--" && *word != "&&")
-                .collect();
+            let rest = line[at + program.len()..].split(['`', '|', ';', '#']).next().unwrap_or_default();
+            let words: Vec<&str> = rest.split_whitespace().take_while(|word| *word != "--" && *word != "&&").collect();
             let is_verb = |word: &str| {
                 word.len() > 1 && word.chars().all(|c| c.is_ascii_lowercase() || c == '-') && !word.starts_with('-')
             };
@@ -544,11 +451,7 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
                 .iter()
                 .filter(|word| word.starts_with("--"))
                 .map(|word| word.split(['=', ']', ')', ',']).next().unwrap_or_default().to_owned());
-            found.push(DocumentedCommand {
-                program,
-                verb,
-                flags: flags.collect(),
-            });
+            found.push(DocumentedCommand { program, verb, flags: flags.collect() });
         }
     }
     // Skip prose: without flags there is nothing to check.
@@ -557,10 +460,7 @@ fn commands(line: &str) -> Vec<DocumentedCommand> {
 }
 
 fn help(program: &str, verb: &[String]) -> Result<String> {
-    let output = std::process::Command::new(binaries::path(program)?)
-        .args(verb)
-        .arg("--help")
-        .output()?;
+    let output = std::process::Command::new(binaries::path(program)?).args(verb).arg("--help").output()?;
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     ensure!(
         output.status.success(),
@@ -584,10 +484,7 @@ fn command_lines_are_found_in_documents() {
         verb: vec![verb.to_owned()],
         flags: flags.iter().map(|flag| (*flag).to_owned()).collect(),
     };
-    let expected = [
-        shown("schednode", "run", &["--data-dir", "--listen"]),
-        shown("schedcli", "enqueue", &["--in"]),
-    ];
+    let expected = [shown("schednode", "run", &["--data-dir", "--listen"]), shown("schedcli", "enqueue", &["--in"])];
     assert_eq!(found, expected);
     assert!(has_flag("  --in <D>", "--in") && !has_flag("  --initial", "--in"));
 }

@@ -63,9 +63,9 @@ impl ClusterKey {
         let node = successor.issue_node_certificate(&NodeKey::generate()?, 0)?;
         match node.verify(self.fingerprint) {
             Ok(()) => Ok(successor),
-            Err(why) => Err(TrustError::Key(format!(
-                "clients that know the old fingerprint would refuse the new key: {why}"
-            ))),
+            Err(why) => {
+                Err(TrustError::Key(format!("clients that know the old fingerprint would refuse the new key: {why}")))
+            }
         }
     }
 
@@ -76,9 +76,7 @@ impl ClusterKey {
     pub fn from_pem(text: &str) -> Result<Self> {
         let blocks = pkcs8::parse_pem_blocks(text)?;
         let key = pkcs8::private_key(&blocks)?;
-        let certificates = blocks
-            .into_iter()
-            .filter(|block| block.tag() == pkcs8::CERTIFICATE_PEM_LABEL);
+        let certificates = blocks.into_iter().filter(|block| block.tag() == pkcs8::CERTIFICATE_PEM_LABEL);
         let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.into_contents().into()).collect();
         check_chain(&chain, &key)?;
         let cluster = Self::new(key, chain)?;
@@ -156,11 +154,8 @@ impl ClusterKey {
         match Self::read(path)? {
             Some(old) if old.fingerprint() == self.fingerprint() => Ok(()),
             Some(old) => {
-                let problem = format!(
-                    "contains the key of cluster {}, not of {}",
-                    old.fingerprint(),
-                    self.fingerprint()
-                );
+                let problem =
+                    format!("contains the key of cluster {}, not of {}", old.fingerprint(), self.fingerprint());
                 Err(TrustError::invalid_file(path, problem))
             }
             None => Err(TrustError::invalid_file(path, "disappeared")),
@@ -175,18 +170,12 @@ impl ClusterKey {
         let certificate = self.sign(&node_key::node_certificate_params(node)?, key)?;
         match certificate.verify(self.fingerprint) {
             Ok(()) => Ok(certificate),
-            Err(why) => Err(TrustError::Key(format!(
-                "clients would refuse certificates of this authority: {why}"
-            ))),
+            Err(why) => Err(TrustError::Key(format!("clients would refuse certificates of this authority: {why}"))),
         }
     }
 
     pub(crate) fn sign(&self, params: &CertificateParams, key: &NodeKey) -> Result<NodeCertificate> {
-        Ok(NodeCertificate::new(
-            params.signed_by(key.key_pair(), &self.issuer)?,
-            &self.chain,
-            key,
-        ))
+        Ok(NodeCertificate::new(params.signed_by(key.key_pair(), &self.issuer)?, &self.chain, key))
     }
 
     /// Returns the admin token. Every holder of the key can compute it, and no record of it exists.
@@ -218,10 +207,7 @@ fn admin_secret(root: &Prk) -> Secret {
 }
 
 /// Derives a key. Each part is preceded by its length, so that different parts never give the same input.
-#[allow(
-    clippy::expect_used,
-    reason = "HKDF fails only for more than 255 hashes of output; this is one"
-)]
+#[allow(clippy::expect_used, reason = "HKDF fails only for more than 255 hashes of output; this is one")]
 fn derive_key_bytes(root: &Prk, label: &str, parts: &[&[u8]]) -> Zeroizing<[u8; 32]> {
     let mut info = Vec::new();
     for part in std::iter::once(&label.as_bytes()).chain(parts) {
@@ -246,9 +232,7 @@ fn ca_certificate_params(key: &KeyPair) -> CertificateParams {
     let mut params = CertificateParams::default();
     // Browsers and OpenSSL confuse authorities that have the same name.
     let id = encode_base32(&sha256(&key.subject_public_key_info())[..5]);
-    params
-        .distinguished_name
-        .push(DnType::CommonName, format!("sched cluster {id}"));
+    params.distinguished_name.push(DnType::CommonName, format!("sched cluster {id}"));
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.use_authority_key_identifier_extension = true;
@@ -264,10 +248,7 @@ fn no_certificate_error() -> TrustError {
 fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
     let refuse = |problem: String| Err(TrustError::Key(problem));
     if chain.len() > CERTIFICATES_MAX {
-        return refuse(format!(
-            "contains {} certificates; at most {CERTIFICATES_MAX} are allowed",
-            chain.len()
-        ));
+        return refuse(format!("contains {} certificates; at most {CERTIFICATES_MAX} are allowed", chain.len()));
     }
     let mut parsed: Vec<X509Certificate<'_>> = Vec::with_capacity(chain.len());
     for (index, der) in chain.iter().enumerate() {
@@ -288,24 +269,15 @@ fn check_chain(chain: &[CertificateDer<'_>], key: &KeyPair) -> Result<()> {
     }
     // rcgen panics at an empty part, and writes only one part of each kind into the nodes' certificates.
     let kinds: Vec<_> = own.subject().iter_attributes().map(|part| part.attr_type()).collect();
-    let is_repeated = kinds
-        .iter()
-        .enumerate()
-        .any(|(index, kind)| kinds[..index].contains(kind));
+    let is_repeated = kinds.iter().enumerate().any(|(index, kind)| kinds[..index].contains(kind));
     if is_repeated || own.subject().iter().any(|part| part.iter().count() != 1) {
         let problem =
             "the certificate's subject is too complex; use each kind of part once, as in `O=Example, CN=Scheduler`";
         return refuse(problem.to_owned());
     }
-    let gap = parsed
-        .windows(2)
-        .position(|pair| pair[0].issuer().as_raw() != pair[1].subject().as_raw());
+    let gap = parsed.windows(2).position(|pair| pair[0].issuer().as_raw() != pair[1].subject().as_raw());
     match gap {
-        Some(index) => refuse(format!(
-            "certificate {} is not from the issuer of certificate {}",
-            index + 2,
-            index + 1
-        )),
+        Some(index) => refuse(format!("certificate {} is not from the issuer of certificate {}", index + 2, index + 1)),
         None => Ok(()),
     }
 }
@@ -327,10 +299,7 @@ mod tests {
             node.verify(key.fingerprint()).unwrap();
         }
         node.verify(ClusterKey::generate().unwrap().fingerprint()).unwrap_err();
-        assert_eq!(
-            ClusterKey::from_pem(&newest.to_pem()).unwrap().fingerprint(),
-            newest.fingerprint()
-        );
+        assert_eq!(ClusterKey::from_pem(&newest.to_pem()).unwrap().fingerprint(), newest.fingerprint());
         let error = newest.generate_successor().unwrap_err().to_string();
         assert!(error.contains("which is the maximum"), "{error}");
     }
@@ -360,10 +329,7 @@ mod tests {
                 Pem::new(pkcs8::PRIVATE_KEY_PEM_LABEL, private.as_slice()),
                 Pem::new(pkcs8::CERTIFICATE_PEM_LABEL, input),
             ];
-            let texts = [
-                String::from_utf8_lossy(input).into_owned(),
-                pem::encode_many(&as_certificate),
-            ];
+            let texts = [String::from_utf8_lossy(input).into_owned(), pem::encode_many(&as_certificate)];
             let outcomes =
                 texts.map(|text| ClusterKey::from_pem(&text).map_or_else(|e| e.to_string(), |_| "a key".to_owned()));
             outcomes.join("; ")

@@ -89,10 +89,7 @@ mod tests {
         let log_in = |name: &str, id| {
             SavedClusterLogins::update(&path, |contexts| {
                 let endpoints = vec!["node1:7400".to_owned()];
-                let context = ClusterLogin {
-                    endpoints,
-                    token: token(id),
-                };
+                let context = ClusterLogin { endpoints, token: token(id) };
                 contexts.contexts.insert(name.to_owned(), context);
                 contexts.current = Some(name.to_owned());
             })
@@ -114,14 +111,8 @@ mod tests {
         let secret = "a".repeat(52);
         let good = format!("sched_{}_1_{secret}", Fingerprint([7; 16]));
         for (text, expected) in [
-            (
-                "current = 1".to_owned(),
-                "line 1: invalid type: integer `1`, expected a string",
-            ),
-            (
-                format!("\n[contexts.a]\nendpoints = []\ntoken = '{good}'\nuser = 'x'"),
-                "line 5: unknown field `user`",
-            ),
+            ("current = 1".to_owned(), "line 1: invalid type: integer `1`, expected a string"),
+            (format!("\n[contexts.a]\nendpoints = []\ntoken = '{good}'\nuser = 'x'"), "line 5: unknown field `user`"),
             (
                 format!("\n[contexts.a]\nendpoints = []\ntoken = '{good}x'"),
                 "line 4: the token's secret has 53 characters",

@@ -63,11 +63,7 @@ impl From<Token> for Credentials {
 
 impl Credentials {
     fn new(source: Source) -> Self {
-        Self {
-            source,
-            trust: None,
-            endpoints: Vec::new(),
-        }
+        Self { source, trust: None, endpoints: Vec::new() }
     }
 
     /// Returns the credentials of the holder of a cluster key, which is an admin.
@@ -119,16 +115,12 @@ impl Credentials {
                 let known = contexts.contexts.into_keys().collect();
                 return Err(CredentialsError::Context { name, known });
             };
-            return Ok(Self {
-                endpoints: context.endpoints,
-                ..context.token.into()
-            });
+            return Ok(Self { endpoints: context.endpoints, ..context.token.into() });
         }
         let data = environment(DATA_DIR_ENV_VAR).map(|data| paths::cluster_key_path(Path::new(&data)));
         let keys = data.into_iter().chain(paths::user_cluster_key_path(environment));
         let key = keys.into_iter().find(|path| files::exists(path));
-        key.map(|path| Self::new(Source::Key(path)))
-            .ok_or(CredentialsError::Missing)
+        key.map(|path| Self::new(Source::Key(path))).ok_or(CredentialsError::Missing)
     }
 
     /// Finds credentials for a cluster on this machine. If there are none, creates the user's own cluster key, as the first node does: so a
@@ -137,10 +129,7 @@ impl Credentials {
     /// # Errors
     /// See [`find`](Self::find). The key cannot be created.
     pub fn find_or_create(environment: Environment<'_>, context: Option<&str>) -> Result<Self, CredentialsError> {
-        match (
-            Self::find(environment, context),
-            paths::user_cluster_key_path(environment),
-        ) {
+        match (Self::find(environment, context), paths::user_cluster_key_path(environment)) {
             (Err(CredentialsError::Missing), Some(path)) => {
                 ClusterKey::read_or_create(&path)?;
                 Self::find(environment, context)
@@ -171,8 +160,7 @@ impl Credentials {
             Source::Token(token) => token.clone(),
             Source::File(path) => {
                 let text = files::read(path)?.ok_or_else(|| missing(path))?;
-                text.parse()
-                    .map_err(|e: TokenError| TrustError::invalid_file(path, e.to_string()))?
+                text.parse().map_err(|e: TokenError| TrustError::invalid_file(path, e.to_string()))?
             }
             Source::Key(path) => ClusterKey::read(path)?.ok_or_else(|| missing(path))?.admin_token(),
         };
@@ -215,10 +203,7 @@ mod tests {
 
         // A data folder without a key, as that of a stand-alone worker, does not count.
         variables.insert(DATA_DIR_ENV_VAR, at("data"));
-        assert_eq!(
-            find(&variables, None).unwrap().token().unwrap().cluster,
-            own.fingerprint()
-        );
+        assert_eq!(find(&variables, None).unwrap().token().unwrap().cluster, own.fingerprint());
         let node = ClusterKey::generate().unwrap();
         node.save(&dir.path().join("data/keys/cluster.key")).unwrap();
         let found = find(&variables, None).unwrap().token().unwrap();
@@ -227,22 +212,13 @@ mod tests {
         SavedClusterLogins::update(&paths::contexts_file_path(environment).unwrap(), |contexts| {
             for id in [1, 2] {
                 let endpoints = vec![format!("node{id}:7400")];
-                contexts.contexts.insert(
-                    format!("c{id}"),
-                    ClusterLogin {
-                        endpoints,
-                        token: token(id),
-                    },
-                );
+                contexts.contexts.insert(format!("c{id}"), ClusterLogin { endpoints, token: token(id) });
             }
             contexts.current = Some("c1".to_owned());
         })
         .unwrap();
         let found = find(&variables, None).unwrap();
-        assert_eq!(
-            (found.token().unwrap().id, found.endpoints()),
-            (1, &["node1:7400".to_owned()][..])
-        );
+        assert_eq!((found.token().unwrap().id, found.endpoints()), (1, &["node1:7400".to_owned()][..]));
 
         variables.insert(TOKEN_FILE_ENV_VAR, at("token"));
         let credentials = find(&variables, None).unwrap();
@@ -268,11 +244,7 @@ mod tests {
     fn invalid_credentials_fail_without_fallback() {
         for (name, value, expected) in [
             (TOKEN_ENV_VAR, "", "SCHED_TOKEN: the token is empty"),
-            (
-                TOKEN_ENV_VAR,
-                "3.0",
-                "SCHED_TOKEN: this is not a token; a token begins with `sched_`",
-            ),
+            (TOKEN_ENV_VAR, "3.0", "SCHED_TOKEN: this is not a token; a token begins with `sched_`"),
             (
                 TRUST_ENV_VAR,
                 "x",

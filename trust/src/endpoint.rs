@@ -21,9 +21,7 @@ pub fn endpoint(
     certificate: Option<&NodeCertificate>,
     connect_timeout: Duration,
 ) -> Result<Endpoint, Error> {
-    let mut tls = ClientTlsConfig::new()
-        .domain_name(CLUSTER_TLS_SERVER_NAME)
-        .timeout(connect_timeout);
+    let mut tls = ClientTlsConfig::new().domain_name(CLUSTER_TLS_SERVER_NAME).timeout(connect_timeout);
     if let Some(certificate) = certificate {
         tls = tls.identity(certificate.to_tonic_identity());
     }

@@ -38,10 +38,7 @@ impl TrustError {
     }
 
     pub(crate) fn invalid_file(path: &Path, problem: impl Into<String>) -> Self {
-        Self::File {
-            path: path.to_owned(),
-            problem: problem.into(),
-        }
+        Self::File { path: path.to_owned(), problem: problem.into() }
     }
 
     /// Names the file from which a key or certificate was read.

@@ -50,10 +50,7 @@ fn read_checked(path: &Path, check: impl FnOnce(&Metadata) -> Result<()>) -> Res
         Err(e) if e.kind() == io::ErrorKind::InvalidData => Err(TrustError::invalid_file(path, "is not a text file")),
         Err(e) => Err(TrustError::io(path, "read", e)),
         Ok(bytes) if bytes as u64 > FILE_BYTES_MAX => {
-            let problem = format!(
-                "has more than {} KiB; it cannot be the right file",
-                FILE_BYTES_MAX / 1024
-            );
+            let problem = format!("has more than {} KiB; it cannot be the right file", FILE_BYTES_MAX / 1024);
             Err(TrustError::invalid_file(path, problem))
         }
         Ok(_) => Ok(Some(text)),
@@ -99,8 +96,7 @@ pub(crate) fn create_private_file(path: &Path, text: &str) -> Result<bool> {
 /// The file cannot be written. Then the old one is unchanged.
 pub fn replace_private_file(path: &Path, text: &str, owner: Option<u32>) -> Result<()> {
     let file = write_temp_file(path, text, owner)?;
-    file.persist(path)
-        .map_err(|e| TrustError::io(path, "replace", e.error))?;
+    file.persist(path).map_err(|e| TrustError::io(path, "replace", e.error))?;
     sync_folder(path)
 }
 
@@ -223,14 +219,7 @@ mod tests {
         let path = dir.path().join("key");
         let refusal = |path: &Path| read_private(path).unwrap_err().to_string();
         let pipe = dir.path().join("pipe");
-        rustix::fs::mknodat(
-            rustix::fs::CWD,
-            &pipe,
-            rustix::fs::FileType::Fifo,
-            rustix::fs::Mode::RUSR,
-            0,
-        )
-        .unwrap();
+        rustix::fs::mknodat(rustix::fs::CWD, &pipe, rustix::fs::FileType::Fifo, rustix::fs::Mode::RUSR, 0).unwrap();
         for not_a_file in [dir.path(), &pipe] {
             assert!(refusal(not_a_file).ends_with("is not a file"));
         }

@@ -56,10 +56,7 @@ impl Listener {
         let port = ConnectionHandler { tls, plain, sender };
         let handshakes = PendingHandshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));
         let accepting = tokio::spawn(accept(listener, Arc::new(port), handshakes));
-        Self {
-            ready,
-            _accepting: AbortOnDropHandle::new(accepting),
-        }
+        Self { ready, _accepting: AbortOnDropHandle::new(accepting) }
     }
 
     /// Returns the next connection with TLS and the client's address. Returns `None` only when the runtime ends.

@@ -101,11 +101,7 @@ pub struct NodeCertificate {
 
 impl NodeCertificate {
     pub(crate) fn new(certificate: rcgen::Certificate, above: &[CertificateDer<'static>], key: &NodeKey) -> Self {
-        Self {
-            certificate: certificate.into(),
-            above: above.to_vec(),
-            key: key.key_pair().serialize_der().into(),
-        }
+        Self { certificate: certificate.into(), above: above.to_vec(), key: key.key_pair().serialize_der().into() }
     }
 
     /// Whether clients that trust this cluster accept the certificate.
@@ -136,21 +132,14 @@ impl fmt::Debug for NodeCertificate {
 }
 
 pub(crate) fn to_pem(certificates: &[CertificateDer<'_>]) -> String {
-    certificates
-        .iter()
-        .map(|der| pkcs8::encode_pem_block(pkcs8::CERTIFICATE_PEM_LABEL, der))
-        .collect()
+    certificates.iter().map(|der| pkcs8::encode_pem_block(pkcs8::CERTIFICATE_PEM_LABEL, der)).collect()
 }
 
 /// Returns the content of a node's certificate.
 pub(crate) fn node_certificate_params(node: u64) -> Result<CertificateParams> {
-    let mut params = CertificateParams::new([
-        CLUSTER_TLS_SERVER_NAME.to_owned(),
-        format!("{node}{NODE_CERTIFICATE_NAME_SUFFIX}"),
-    ])?;
-    params
-        .distinguished_name
-        .push(DnType::CommonName, format!("sched node {node}"));
+    let mut params =
+        CertificateParams::new([CLUSTER_TLS_SERVER_NAME.to_owned(), format!("{node}{NODE_CERTIFICATE_NAME_SUFFIX}")])?;
+    params.distinguished_name.push(DnType::CommonName, format!("sched node {node}"));
     set_unlimited_validity(&mut params);
     set_tls_usages(&mut params);
     Ok(params)
@@ -172,7 +161,5 @@ pub(crate) fn set_unlimited_validity(params: &mut CertificateParams) {
 
 /// Returns the node's number from the names in its certificate.
 pub(crate) fn parse_node_id<'a>(names: impl Iterator<Item = &'a str>) -> Option<u64> {
-    names
-        .filter_map(|name| name.strip_suffix(NODE_CERTIFICATE_NAME_SUFFIX))
-        .find_map(|number| number.parse().ok())
+    names.filter_map(|name| name.strip_suffix(NODE_CERTIFICATE_NAME_SUFFIX)).find_map(|number| number.parse().ok())
 }

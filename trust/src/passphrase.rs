@@ -38,16 +38,10 @@ impl EncryptedValue {
         filled.map_err(|_| TrustError::Key("the system has no random numbers".to_owned()))?;
         let mut ciphertext = Vec::with_capacity(value.len() + AES_256_GCM.tag_len());
         ciphertext.extend_from_slice(value);
-        let sealed = derive_key(PBKDF2_ROUNDS, &salt, passphrase).and_then(|key| {
-            key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext)
-                .ok()
-        });
+        let sealed = derive_key(PBKDF2_ROUNDS, &salt, passphrase)
+            .and_then(|key| key.seal_in_place_append_tag(nonce(), Aad::empty(), &mut ciphertext).ok());
         sealed.ok_or_else(|| TrustError::Key("the value cannot be encrypted".to_owned()))?;
-        Ok(Self {
-            rounds: PBKDF2_ROUNDS,
-            salt,
-            ciphertext,
-        })
+        Ok(Self { rounds: PBKDF2_ROUNDS, salt, ciphertext })
     }
 
     /// Decrypts the value. Returns `None` if the passphrase is another one, or the value is damaged.
@@ -81,16 +75,10 @@ mod tests {
         let locked = EncryptedValue::new(b"canary", b"correct horse").unwrap();
         assert_eq!(locked.decrypt(b"correct horse").unwrap().as_slice(), b"canary");
         assert!(locked.decrypt(b"correct horsf").is_none());
-        for (rounds, ciphertext) in [
-            (0, locked.ciphertext.clone()),
-            (PBKDF2_ROUNDS_MAX + 1, locked.ciphertext.clone()),
-            (1, Vec::new()),
-        ] {
-            let hostile = EncryptedValue {
-                rounds,
-                ciphertext,
-                ..locked.clone()
-            };
+        for (rounds, ciphertext) in
+            [(0, locked.ciphertext.clone()), (PBKDF2_ROUNDS_MAX + 1, locked.ciphertext.clone()), (1, Vec::new())]
+        {
+            let hostile = EncryptedValue { rounds, ciphertext, ..locked.clone() };
             assert!(hostile.decrypt(b"correct horse").is_none(), "{rounds} rounds");
         }
         assert!(EncryptedValue::new(b"canary", b"short").is_err());

@@ -31,10 +31,6 @@ pub fn contexts_file_path(environment: Environment<'_>) -> Option<PathBuf> {
 
 /// Returns a base folder of the XDG specification, which says that relative paths are ignored.
 fn xdg_base_dir(environment: Environment<'_>, variable: &str, default: &str) -> Option<PathBuf> {
-    let folder = |variable| {
-        environment(variable)
-            .map(PathBuf::from)
-            .filter(|folder| folder.is_absolute())
-    };
+    let folder = |variable| environment(variable).map(PathBuf::from).filter(|folder| folder.is_absolute());
     folder(variable).or_else(|| Some(folder("HOME")?.join(default)))
 }

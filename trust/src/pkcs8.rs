@@ -33,9 +33,7 @@ pub(crate) fn parse_pem_blocks(text: &str) -> Result<Vec<Pem>> {
 /// Returns the only private key among the blocks of a file.
 pub(crate) fn private_key(blocks: &[Pem]) -> Result<KeyPair> {
     let refuse = |problem: &str| Err(TrustError::Key(problem.to_owned()));
-    let mut keys = blocks
-        .iter()
-        .filter(|block| block.tag().ends_with(PRIVATE_KEY_PEM_LABEL));
+    let mut keys = blocks.iter().filter(|block| block.tag().ends_with(PRIVATE_KEY_PEM_LABEL));
     let (key, another) = (keys.next(), keys.next());
     let key = match (key, another) {
         (Some(key), None) => key,
@@ -60,9 +58,7 @@ pub(crate) fn private_scalar(key: &KeyPair) -> Result<Zeroizing<[u8; 32]>> {
     /// Beginning of `ECPrivateKey` (RFC 5915): version 1, then an octet string of 32 bytes. Nothing before it has these bytes.
     const SCALAR_PREFIX: [u8; 5] = [2, 1, 1, 4, 32];
     let der = key.serialized_der();
-    let at = der
-        .windows(SCALAR_PREFIX.len())
-        .position(|bytes| bytes == SCALAR_PREFIX);
+    let at = der.windows(SCALAR_PREFIX.len()).position(|bytes| bytes == SCALAR_PREFIX);
     let bytes = at.and_then(|at| der.get(at + SCALAR_PREFIX.len()..)?.first_chunk::<32>());
     let bytes = bytes.ok_or_else(|| TrustError::Key(format!("the private key cannot be read; {KEY_FORMAT_HINT}")))?;
     Ok(Zeroizing::new(*bytes))

@@ -39,10 +39,7 @@ pub struct PlaintextHandler {
 impl PlaintextHandler {
     /// Returns the answers for a cluster. `ready` gives the text of `/readyz`, as an error while the node is not ready.
     pub fn new(cluster: &ClusterKey, ready: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
-        Self {
-            certificates: Arc::new(ArcSwap::from_pointee(cluster.certificates())),
-            ready: Arc::new(ready),
-        }
+        Self { certificates: Arc::new(ArcSwap::from_pointee(cluster.certificates())), ready: Arc::new(ready) }
     }
 
     /// Returns another certificate from now on, after the cluster has got a new key.

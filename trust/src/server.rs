@@ -92,9 +92,7 @@ pub(crate) fn build_server_config(
 ) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
     let builder = ServerConfig::builder_with_provider(Arc::new(crypto_provider()));
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
-    let mut config = builder
-        .with_client_cert_verifier(clients)
-        .with_single_cert(chain, key)?;
+    let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
     config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
     // A resumed session would keep the identity of a node that has been removed, and clients connect rarely.
     config.send_tls13_tickets = 0;
@@ -147,12 +145,7 @@ impl ClientCertVerifier for AnyClientVerifier {
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
     ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
-        verify_tls13_signature(
-            message,
-            certificate,
-            signature,
-            &crypto_provider().signature_verification_algorithms,
-        )
+        verify_tls13_signature(message, certificate, signature, &crypto_provider().signature_verification_algorithms)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {

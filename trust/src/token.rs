@@ -173,9 +173,7 @@ impl FromStr for Token {
         let mut parts = rest.split('_');
         let (Some(cluster), Some(id), Some(secret), None) = (parts.next(), parts.next(), parts.next(), parts.next())
         else {
-            return Err(TokenError::Parts(
-                rest.split('_').filter(|part| !part.is_empty()).count(),
-            ));
+            return Err(TokenError::Parts(rest.split('_').filter(|part| !part.is_empty()).count()));
         };
         let cluster = decode_base32(cluster).map(Fingerprint).ok_or(TokenError::Fingerprint)?;
         // A number has one form: `parse` alone would take `+7` and `007`.
@@ -227,10 +225,7 @@ mod tests {
             (&format!("sched_{CLUSTER}__{secret}"), TokenError::Id),
             (&format!("sched_{CLUSTER}_+7_{secret}"), TokenError::Id),
             (&format!("sched_{CLUSTER}_07_{secret}"), TokenError::Id),
-            (
-                &format!("sched_{CLUSTER}_99999999999999999999_{secret}"),
-                TokenError::Id,
-            ),
+            (&format!("sched_{CLUSTER}_99999999999999999999_{secret}"), TokenError::Id),
             (&format!("sched_{CLUSTER}_7_{}", &secret[1..]), TokenError::Length(51)),
             (&format!("sched_{CLUSTER}_7_"), TokenError::Length(0)),
             (&format!("sched_{CLUSTER}_7_{}é", &secret[1..]), TokenError::Secret),

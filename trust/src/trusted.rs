@@ -102,9 +102,7 @@ impl TrustAnchor {
             Self::Node(expected) => {
                 let found = KeyHash::from_public_key(&ParsedCertificate::try_from(node)?.subject_public_key_info());
                 let is_same = found == expected;
-                is_same
-                    .then_some(())
-                    .ok_or(UntrustedServerError::Node { expected, found })
+                is_same.then_some(()).ok_or(UntrustedServerError::Node { expected, found })
             }
         }
     }
@@ -122,10 +120,7 @@ pub(crate) fn verify_chain(
     verify_server_name(&parsed, &name).map_err(|_| UntrustedServerError::NotANode)?;
     let Some(anchor) = above.iter().find(|der| Fingerprint::from_certificate(der) == cluster) else {
         let found = Fingerprint::from_certificate(above.last().unwrap_or(node));
-        return Err(UntrustedServerError::Cluster {
-            expected: cluster,
-            found,
-        });
+        return Err(UntrustedServerError::Cluster { expected: cluster, found });
     };
     let mut anchors = RootCertStore::empty();
     anchors.add(anchor.clone().into_owned())?;

@@ -89,8 +89,7 @@ impl WebCertificate {
         if let ActiveCertificate::Generated { at } = *served
             && !(at..at.saturating_add(RENEWAL_AGE_S)).contains(&now_unix_s)
         {
-            self.config
-                .store(generate_server_config(&self.cluster, &self.names, now_unix_s)?);
+            self.config.store(generate_server_config(&self.cluster, &self.names, now_unix_s)?);
             *served = ActiveCertificate::Generated { at: now_unix_s };
         }
         loaded
@@ -115,10 +114,7 @@ impl WebCertificate {
         if i64::try_from(now_unix_s).is_ok_and(|now| now < expires_at) {
             return Ok(());
         }
-        Err(TrustError::invalid_file(
-            &files.certificate,
-            "the certificate has expired; replace it and its key",
-        ))
+        Err(TrustError::invalid_file(&files.certificate, "the certificate has expired; replace it and its key"))
     }
 
     pub(crate) fn config(&self) -> Arc<ServerConfig> {
@@ -129,10 +125,7 @@ impl WebCertificate {
 impl fmt::Debug for WebCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { names, files, .. } = self;
-        f.debug_struct("WebCertificate")
-            .field("names", names)
-            .field("files", files)
-            .finish_non_exhaustive()
+        f.debug_struct("WebCertificate").field("names", names).field("files", files).finish_non_exhaustive()
     }
 }
 
@@ -149,10 +142,7 @@ impl WebCertificateFiles {
         let expires_at = match x509_parser::parse_x509_certificate(&chain[0]) {
             Ok((_, parsed)) => parsed.validity().not_after.timestamp(),
             Err(_) => {
-                return Err(TrustError::invalid_file(
-                    &self.certificate,
-                    "the first certificate is damaged",
-                ));
+                return Err(TrustError::invalid_file(&self.certificate, "the first certificate is damaged"));
             }
         };
         let config = server::web_config(chain, key).map_err(|error| {
@@ -160,10 +150,7 @@ impl WebCertificateFiles {
                 rustls::Error::InconsistentKeys(_) => {
                     format!("does not belong to the certificate in {}", self.certificate.display())
                 }
-                other => format!(
-                    "cannot be used with the certificate in {}: {other}",
-                    self.certificate.display()
-                ),
+                other => format!("cannot be used with the certificate in {}: {other}", self.certificate.display()),
             };
             TrustError::invalid_file(&self.key, problem)
         })?;

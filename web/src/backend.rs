@@ -115,11 +115,8 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     work: impl FnOnce() -> T + Send + 'static,
 ) -> Result<T, Problem> {
     let (sender, result) = oneshot::channel();
-    node.run_blocking(caller, Box::new(move || drop(sender.send(work()))))
-        .await?;
-    result
-        .await
-        .map_err(|_| Problem::new(FailureKind::Internal, "the work has no result"))
+    node.run_blocking(caller, Box::new(move || drop(sender.send(work())))).await?;
+    result.await.map_err(|_| Problem::new(FailureKind::Internal, "the work has no result"))
 }
 
 /// Carries calls to the node, with the token, trace and connection of a request. Without a token, each is refused.
@@ -152,11 +149,7 @@ impl Service<Request<Body>> for InProcessTransport {
     }
 
     fn call(&mut self, mut request: Request<Body>) -> Self::Future {
-        let Self {
-            node,
-            headers,
-            extensions,
-        } = self.clone();
+        let Self { node, headers, extensions } = self.clone();
         request.headers_mut().extend(headers);
         request.extensions_mut().extend(extensions);
         Box::pin(async move { Ok(node.call(request).await) })

@@ -27,10 +27,7 @@ pub(crate) async fn explain_schedule(
     });
     let mut named = Vec::new();
     for name in &spec.bounds.calendars {
-        let request = GetCalendarRequest {
-            namespace: spec.namespace.clone(),
-            name: name.clone(),
-        };
+        let request = GetCalendarRequest { namespace: spec.namespace.clone(), name: name.clone() };
         let reply = Stub::new(transport.clone()).unary(tonic::Request::new(request)).await?;
         named.push((name.clone(), from_wire::calendar(reply.into_inner().calendar)?));
     }
@@ -46,13 +43,7 @@ pub(crate) async fn explain_schedule(
         let (times, _) = next_occurrences(&Occurrences::new(&recurrence, &calendars), after, count);
         let name = spec.name.clone().unwrap_or_else(|| spec.schedule.to_string());
         let meaning = explain(&spec.schedule, &name, &*zones).map_err(invalid)?;
-        Ok::<_, Rejection>(ScheduleExplanation::new(
-            &spec.schedule,
-            &recurrence,
-            after,
-            meaning,
-            times,
-        ))
+        Ok::<_, Rejection>(ScheduleExplanation::new(&spec.schedule, &recurrence, after, meaning, times))
     };
     Ok(run_blocking_with_result(node, caller, search).await??)
 }

@@ -52,14 +52,8 @@ impl Problem {
 
     /// Returns the problem of a request that cannot be read: its status is 400, not 422.
     pub(crate) fn malformed(field: &str, detail: impl Into<String>) -> Self {
-        let failure = Failure {
-            field: field.to_owned(),
-            ..convert::failure(FailureKind::Invalid, detail)
-        };
-        Self {
-            status: StatusCode::BAD_REQUEST,
-            failure,
-        }
+        let failure = Failure { field: field.to_owned(), ..convert::failure(FailureKind::Invalid, detail) };
+        Self { status: StatusCode::BAD_REQUEST, failure }
     }
 
     /// Returns the same with another status.
@@ -74,10 +68,7 @@ impl Problem {
 
     /// Returns the value of `Retry-After`, if trying again can help.
     pub(crate) fn retry_after_s(&self) -> Option<u64> {
-        let is_passing = matches!(
-            self.status,
-            StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE
-        );
+        let is_passing = matches!(self.status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE);
         is_passing.then(|| self.failure.retry_after_ms.div_ceil(1000).max(RETRY_AFTER_S))
     }
 
@@ -104,10 +95,7 @@ impl Problem {
 
 impl From<Failure> for Problem {
     fn from(failure: Failure) -> Self {
-        Self {
-            status: http_status(failure.kind()),
-            failure,
-        }
+        Self { status: http_status(failure.kind()), failure }
     }
 }
 
@@ -181,16 +169,8 @@ mod tests {
             let response = problem.into_response();
             assert_eq!(response.status().as_u16(), status, "{kind:?}");
             let headers = response.headers();
-            assert_eq!(
-                headers.contains_key(header::RETRY_AFTER),
-                [429, 503].contains(&status),
-                "{kind:?}"
-            );
-            assert_eq!(
-                headers.contains_key(header::WWW_AUTHENTICATE),
-                status == 401,
-                "{kind:?}"
-            );
+            assert_eq!(headers.contains_key(header::RETRY_AFTER), [429, 503].contains(&status), "{kind:?}");
+            assert_eq!(headers.contains_key(header::WWW_AUTHENTICATE), status == 401, "{kind:?}");
         }
     }
 

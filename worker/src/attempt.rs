@@ -52,10 +52,7 @@ impl AttemptRunner {
         stopper: &StopRequester,
     ) -> Option<RunResult> {
         let context = parent.child(job.token.to_string().as_bytes());
-        let job = Job {
-            trace: Some(context),
-            ..job.clone()
-        };
+        let job = Job { trace: Some(context), ..job.clone() };
         let result = self.run_with_start_time(started, &job, stopper).await?;
         self.tracer.record(build_attempt_span(&job, context, parent, &result));
         Some(result)
@@ -73,11 +70,7 @@ impl AttemptRunner {
         let result = run.await.unwrap_or_else(|_| {
             tracing::error!(run = %job.run, attempt = %job.token, kind = job.action.name(), "executor panicked");
             let reason = "the executor failed inside; the log of the worker says where".to_owned();
-            Some(RunResult::new(
-                Verdict::Failure { reason },
-                started_at,
-                self.clock.wall_clock_time(),
-            ))
+            Some(RunResult::new(Verdict::Failure { reason }, started_at, self.clock.wall_clock_time()))
         });
         match &result {
             Some(result) => log_end(job, result),
@@ -109,11 +102,7 @@ impl AttemptRunner {
         }
         // An adopted attempt has started under the rules of its time.
         let is_adopted = self.outside.file(job.token).is_some();
-        let mut outcome = match if is_adopted {
-            Ok(())
-        } else {
-            self.check_action_allowed(job)
-        } {
+        let mut outcome = match if is_adopted { Ok(()) } else { self.check_action_allowed(job) } {
             Ok(()) => self.execute_with_time_limit(job, stopper, &mut output, started).await,
             Err(reason) => Outcome::failure(reason),
         };
@@ -132,19 +121,13 @@ impl AttemptRunner {
         let verdict = outcome
             .verdict
             .or_else(|| Some(outcome.cause.or(stopper.cause())?.verdict()))
-            .unwrap_or_else(|| Verdict::Failure {
-                reason: "the executor ended without an answer".to_owned(),
-            });
+            .unwrap_or_else(|| Verdict::Failure { reason: "the executor ended without an answer".to_owned() });
         let result = RunResult {
             exit_code: outcome.exit_code,
             output_tail: output.finish().await,
             result: outcome.result,
             usage: outcome.usage,
-            ..RunResult::new(
-                verdict,
-                started_at,
-                outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()),
-            )
+            ..RunResult::new(verdict, started_at, outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()))
         };
         // An executor's reason may quote others at any length.
         Some(result.truncate_to_limits())
@@ -267,12 +250,9 @@ async fn enforce_time_limit<T>(
     grace: Duration,
 ) -> T {
     if let Some(limit) = limit {
-        if tokio::time::timeout(
-            limit.saturating_sub(passed),
-            signal.wait_for_urgency(StopUrgency::Terminate),
-        )
-        .await
-        .is_err()
+        if tokio::time::timeout(limit.saturating_sub(passed), signal.wait_for_urgency(StopUrgency::Terminate))
+            .await
+            .is_err()
         {
             stopper.escalate(StopUrgency::Terminate, StopCause::TimeLimit(limit));
         }

@@ -155,13 +155,10 @@ impl WorkerConfig {
         let mut common = settings.common;
         common.allow_users.get_or_insert_with(|| vec!["none".to_owned()]);
         let mail = MailConfig::resolve(&common)?;
-        let data_dir = settings
-            .data_dir
-            .filter(|dir| !dir.as_os_str().is_empty())
-            .ok_or(ConfigError::Missing {
-                setting: "data_dir",
-                hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
-            })?;
+        let data_dir = settings.data_dir.filter(|dir| !dir.as_os_str().is_empty()).ok_or(ConfigError::Missing {
+            setting: "data_dir",
+            hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
+        })?;
         let join = check_member_addresses("join", settings.join)?;
         if join.is_empty() {
             return Err(ConfigError::Missing {
@@ -249,15 +246,9 @@ mod tests {
     #[test]
     fn only_data_dir_and_join_are_required() {
         let config = WorkerConfig::resolve(settings("127.0.0.1:7400,[::1]:7400,localhost:1")).unwrap();
-        assert_eq!(
-            (config.slots, config.drain_ms, config.name.as_str()),
-            (SLOTS_DEFAULT, 10_000, "")
-        );
+        assert_eq!((config.slots, config.drain_ms, config.name.as_str()), (SLOTS_DEFAULT, 10_000, ""));
         assert!(config.joins_by_loopback());
-        let no_dir = WorkerSettings {
-            data_dir: None,
-            ..settings("127.0.0.1:1")
-        };
+        let no_dir = WorkerSettings { data_dir: None, ..settings("127.0.0.1:1") };
         assert!(resolve_error(no_dir).contains("data_dir is not set"));
         assert!(resolve_error(settings("")).contains("join is not set"));
         assert!(resolve_error(settings("nonsense")).contains("expected host:port"));
@@ -265,16 +256,10 @@ mod tests {
 
     #[test]
     fn out_of_range_slots_and_drain_time_are_refused() {
-        let none = WorkerSettings {
-            slots: Some(0),
-            ..settings("127.0.0.1:1")
-        };
+        let none = WorkerSettings { slots: Some(0), ..settings("127.0.0.1:1") };
         assert!(resolve_error(none).contains("slots"));
         let long = WorkerSettings {
-            common: CommonSettings {
-                drain_timeout: Some("2d".into()),
-                ..CommonSettings::default()
-            },
+            common: CommonSettings { drain_timeout: Some("2d".into()), ..CommonSettings::default() },
             ..settings("127.0.0.1:1")
         };
         assert!(resolve_error(long).contains("from 0s to 1d"));

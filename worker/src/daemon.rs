@@ -98,11 +98,7 @@ pub fn runtime() -> io::Result<Runtime> {
     if std::env::var_os("TOKIO_WORKER_THREADS").is_none() {
         builder.worker_threads(std::thread::available_parallelism().map_or(1, |cores| cores.get().div_ceil(2)));
     }
-    builder
-        .event_interval(EVENT_INTERVAL)
-        .enable_all()
-        .thread_name("sched")
-        .build()
+    builder.event_interval(EVENT_INTERVAL).enable_all().thread_name("sched").build()
 }
 
 /// Tells systemd that the daemon has started, if it is a service.

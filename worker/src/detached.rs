@@ -40,10 +40,7 @@ pub(crate) struct StartTime {
 
 impl StartTime {
     pub(crate) fn now(clock: &WorkerClock) -> Self {
-        Self {
-            wall: clock.wall_clock_time(),
-            boot: clock.time_since_boot(),
-        }
+        Self { wall: clock.wall_clock_time(), boot: clock.time_since_boot() }
     }
 
     /// Converts a later time since the same boot to the worker's clock.
@@ -120,10 +117,7 @@ impl DetachedAttempts {
             dir,
             boot: boot.to_owned(),
             results: ResultFolders::open(worker_dir, used.keys().copied().collect())?,
-            files: Mutex::new(Files {
-                used,
-                spare: Vec::new(),
-            }),
+            files: Mutex::new(Files { used, spare: Vec::new() }),
         })
     }
 
@@ -241,12 +235,7 @@ impl DetachedAttempts {
 
 impl Entry {
     fn new(path: PathBuf, file: AttemptFile, record: Option<AttemptRecord>) -> Self {
-        Self {
-            path,
-            file: Arc::new(file),
-            record,
-            is_reusable: false,
-        }
+        Self { path, file: Arc::new(file), record, is_reusable: false }
     }
 }
 
@@ -270,10 +259,7 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
     Some(AttemptRecord {
         job: job_from_wire(run).ok()?,
         cluster: cluster.to_owned(),
-        started: StartTime {
-            wall,
-            boot: Duration::from_millis(boot_ms),
-        },
+        started: StartTime { wall, boot: Duration::from_millis(boot_ms) },
         is_over: boot != current_boot,
     })
 }
@@ -298,10 +284,8 @@ mod tests {
     fn records_survive_a_restart_of_the_worker_without_secrets() {
         let dir = tempfile::tempdir().unwrap();
         let outside = DetachedAttempts::open(dir.path()).unwrap();
-        let job = Job {
-            secrets: [("db".to_owned(), "canary".into())].into_iter().collect(),
-            ..job(3, command(&["true"]))
-        };
+        let job =
+            Job { secrets: [("db".to_owned(), "canary".into())].into_iter().collect(), ..job(3, command(&["true"])) };
         let started = StartTime::now(&clock());
         outside.write_record(&job, "c1", started).unwrap();
         let file = fs::read(&paths(&outside)[0]).unwrap();
@@ -310,10 +294,7 @@ mod tests {
         let again = DetachedAttempts::open(dir.path()).unwrap();
         assert_eq!(again.attempt_tokens(), [token(3)]);
         let record = again.adoptable_record(token(3)).unwrap();
-        let without = Job {
-            secrets: Secrets::default(),
-            ..job
-        };
+        let without = Job { secrets: Secrets::default(), ..job };
         assert_eq!((record.job, record.cluster.as_str()), (without, "c1"));
         assert_eq!(record.started.wall, started.wall);
         assert!(again.adoptable_record(token(4)).is_none());
@@ -333,15 +314,10 @@ mod tests {
         }
         for (number, damaged) in ["", "x", "a b c d\n", "a b 1 1\n\u{1}"].into_iter().enumerate() {
             let file = File::create_new(outside.dir.join(number.to_string())).unwrap();
-            AttemptFile::from(file)
-                .initialize_with_record(damaged.as_bytes())
-                .unwrap();
+            AttemptFile::from(file).initialize_with_record(damaged.as_bytes()).unwrap();
         }
         let again = DetachedAttempts::open_in_boot(dir.path(), "another").unwrap();
-        assert_eq!(
-            (again.attempt_tokens(), paths(&again).len()),
-            (vec![token(3), token(4)], 2)
-        );
+        assert_eq!((again.attempt_tokens(), paths(&again).len()), (vec![token(3), token(4)], 2));
         assert!(again.adoptable_record(token(3)).is_some() && again.adoptable_record(token(4)).is_none());
     }
 
@@ -354,14 +330,8 @@ mod tests {
         let second = outside.reserve_command_file(token(2)).await.unwrap();
         assert!(!Arc::ptr_eq(&first, &second), "the end of the first is not recorded");
         assert!(outside.try_recycle(token(1)) && !outside.try_recycle(token(2)));
-        assert!(Arc::ptr_eq(
-            &first,
-            &outside.reserve_command_file(token(3)).await.unwrap()
-        ));
+        assert!(Arc::ptr_eq(&first, &outside.reserve_command_file(token(3)).await.unwrap()));
         assert!(!outside.try_recycle(token(3)));
-        assert!(
-            outside.reopen_locked_file(token(3)).unwrap().is_none(),
-            "it stays locked"
-        );
+        assert!(outside.reopen_locked_file(token(3)).unwrap().is_none(), "it stays locked");
     }
 }

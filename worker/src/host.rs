@@ -104,8 +104,7 @@ impl LocalAttemptHost {
             log_step(&job, "run adopted");
             let (runner, stopper) = (self.runner.clone(), StopRequester::new());
             self.stoppers.insert(job.token, stopper.clone());
-            self.runs
-                .spawn(async move { (job.token, runner.run_with_start_time(started, &job, &stopper).await) });
+            self.runs.spawn(async move { (job.token, runner.run_with_start_time(started, &job, &stopper).await) });
         }
     }
 

@@ -13,14 +13,7 @@
 #![forbid(unsafe_code)]
 // These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
-#![cfg_attr(
-    test,
-    allow(
-        clippy::unwrap_used,
-        clippy::print_stdout,
-        reason = "a test that fails should say where"
-    )
-)]
+#![cfg_attr(test, allow(clippy::unwrap_used, clippy::print_stdout, reason = "a test that fails should say where"))]
 
 mod attempt;
 pub mod config;
@@ -181,11 +174,7 @@ impl Worker {
         options: WorkerOptions,
         credentials: impl Into<WorkerCredentials>,
     ) -> Result<WorkerHandle, WorkerError> {
-        start(
-            options,
-            Arc::new(GrpcDialer::new(credentials)),
-            JournalOptions::default(),
-        )
+        start(options, Arc::new(GrpcDialer::new(credentials)), JournalOptions::default())
     }
 }
 
@@ -195,10 +184,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     }
     // Absolute, because supervisors have a working directory of their own.
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
-    let dir_error = |source| WorkerError::Dir {
-        dir: dir.clone(),
-        source,
-    };
+    let dir_error = |source| WorkerError::Dir { dir: dir.clone(), source };
     let folders = WorkFolders::create(&dir).map_err(dir_error)?;
     // Before its other files, because it finds out whether another process uses the folder.
     let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall_clock_time())?;
@@ -206,15 +192,9 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let (followed, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
     let output = OutputStore::open(output_dir.clone(), options.output, options.clock.clone());
-    let output = output.map_err(|source| WorkerError::Dir {
-        dir: output_dir,
-        source,
-    })?;
+    let output = output.map_err(|source| WorkerError::Dir { dir: output_dir, source })?;
     let is_root = rustix::process::geteuid().is_root();
-    let rules = options
-        .tasks
-        .rules
-        .with_cluster_defaults(options.tasks.is_local && !is_root);
+    let rules = options.tasks.rules.with_cluster_defaults(options.tasks.is_local && !is_root);
     let mut queues = rules.queues();
     if options.node_tasks.is_some() {
         queues.insert(NODE_QUEUE.to_owned());
@@ -299,22 +279,14 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let task = tokio::spawn(async move {
         // First, so that the worker's reports about its former runs are true.
         if let Some(supervision) = supervision {
-            supervision
-                .clear_cgroups(followed.iter().map(|record| record.job.token))
-                .await;
+            supervision.clear_cgroups(followed.iter().map(|record| record.job.token)).await;
         }
         machine.adopt_attempts(followed);
         forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
     });
-    Ok(WorkerHandle {
-        leave,
-        status: watched,
-        task,
-        supervision: of_handle,
-        _orphans: OrphanReaper::start(),
-    })
+    Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _orphans: OrphanReaper::start() })
 }
 
 /// Finds the attempts that went on while the worker was restarted, and tells the engine of them. Also returns those that are over, of which

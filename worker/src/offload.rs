@@ -15,10 +15,7 @@ pub(crate) struct NamespaceThreads {
 
 impl NamespaceThreads {
     pub(crate) const fn new(per_namespace: usize) -> Self {
-        Self {
-            per_namespace,
-            in_use: Mutex::new(BTreeMap::new()),
-        }
+        Self { per_namespace, in_use: Mutex::new(BTreeMap::new()) }
     }
 
     /// Does the work as soon as the namespace has a free thread. Returns `None` if the runtime stops.
@@ -51,12 +48,7 @@ mod tests {
     #[tokio::test]
     async fn abandoned_work_keeps_the_thread_of_its_own_namespace() {
         let (threads, (release, released)) = (NamespaceThreads::new(1), std::sync::mpsc::channel::<()>());
-        assert!(
-            threads
-                .offload("shop", move || released.recv())
-                .now_or_never()
-                .is_none()
-        );
+        assert!(threads.offload("shop", move || released.recv()).now_or_never().is_none());
         assert_eq!(threads.threads_of("shop").available_permits(), 0);
         assert_eq!(threads.offload("bank", || 1).await, Some(1));
         drop(release);

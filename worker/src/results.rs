@@ -98,9 +98,7 @@ impl ResultFolders {
                 create_folder(&folder, inputs_mode)?;
                 chown(&folder, None, gid)?;
             }
-            inputs
-                .iter()
-                .try_for_each(|(task, result)| write(folder.join(file_name(task)), result))
+            inputs.iter().try_for_each(|(task, result)| write(folder.join(file_name(task)), result))
         };
         spawn_blocking(create).await?
     }

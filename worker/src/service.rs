@@ -45,10 +45,7 @@ impl Service {
 
     /// Returns a setting that has no special characters.
     pub fn get(&self, variable: &str) -> Option<&str> {
-        let mut values = self
-            .lines
-            .iter()
-            .filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
+        let mut values = self.lines.iter().filter_map(|line| line.strip_prefix(variable)?.strip_prefix('='));
         values.next_back().map(|value| value.trim().trim_matches('"'))
     }
 
@@ -89,18 +86,10 @@ impl Service {
 fn systemctl(args: &[&str]) -> Result<(), String> {
     let problem = match Command::new("systemctl").args(args).output() {
         Ok(output) if output.status.success() => return Ok(()),
-        Ok(output) => String::from_utf8_lossy(&output.stderr)
-            .lines()
-            .next()
-            .unwrap_or_default()
-            .to_owned(),
+        Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned(),
         Err(e) => e.to_string(),
     };
-    Err(format!(
-        "systemctl {}: {}",
-        args.join(" "),
-        problem.trim_end_matches('.')
-    ))
+    Err(format!("systemctl {}: {}", args.join(" "), problem.trim_end_matches('.')))
 }
 
 /// Reads a token or key from standard input, which no list of processes shows.
@@ -124,11 +113,7 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
     for flag in WorkerSettings::augment_args(clap::Command::new("")).get_arguments() {
         let id = flag.get_id().as_str();
         if let (Some(variable), Some(ValueSource::CommandLine)) = (flag.get_env(), given.value_source(id)) {
-            let values = given
-                .get_raw(id)
-                .into_iter()
-                .flatten()
-                .map(|value| value.to_string_lossy());
+            let values = given.get_raw(id).into_iter().flatten().map(|value| value.to_string_lossy());
             let value = values.collect::<Vec<_>>().join(",");
             if value.contains(char::is_control) {
                 return Err(format!("{id}: {value:?} has a control character"));
@@ -137,21 +122,14 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
         }
     }
     settings.data_dir = service.get("SCHED_DATA_DIR").map(PathBuf::from);
-    settings.join = service
-        .get("SCHED_JOIN")
-        .map(|join| join.split(',').map(str::to_owned).collect());
+    settings.join = service.get("SCHED_JOIN").map(|join| join.split(',').map(str::to_owned).collect());
     // Without a setting, the unit gives the label of the host.
     let labels = service.get("SCHED_LABELS").unwrap_or("host=HOST");
-    settings
-        .labels
-        .get_or_insert_with(|| labels.split(',').map(str::to_owned).collect());
+    settings.labels.get_or_insert_with(|| labels.split(',').map(str::to_owned).collect());
     let config = WorkerConfig::resolve(settings).map_err(|e| e.to_string())?;
     if reads_token {
         let token = read_input()?.parse::<Token>().map_err(|e| e.to_string())?;
-        let client = Client::builder()
-            .endpoints(&config.join)
-            .credentials(token.clone())
-            .build();
+        let client = Client::builder().endpoints(&config.join).credentials(token.clone()).build();
         match client.map_err(|e| e.to_string())?.status().await {
             // The token of a worker is valid, but may not ask.
             Err(e) if e.refusal() != Some(v1::FailureKind::Denied) => return Err(e.to_string()),
@@ -179,9 +157,6 @@ mod tests {
         assert_eq!((service.get("A"), service.get("B")), (Some("3"), None));
         service.set("A", "a=b,[::1]:1");
         service.set("B", r#"x "y" \z"#);
-        assert_eq!(
-            service.lines,
-            ["#A=0", "A=1", "AB=2", "A=a=b,[::1]:1", r#"B="x \"y\" \\z""#]
-        );
+        assert_eq!(service.lines, ["#A=0", "A=1", "AB=2", "A=a=b,[::1]:1", r#"B="x \"y\" \\z""#]);
     }
 }

@@ -28,16 +28,9 @@ impl Signals {
     /// The system refuses to install a handler.
     pub fn install() -> io::Result<Self> {
         Ok(Self {
-            stop: [
-                signal(SignalKind::terminate())?,
-                signal(SignalKind::interrupt())?,
-                signal(SignalKind::quit())?,
-            ],
+            stop: [signal(SignalKind::terminate())?, signal(SignalKind::interrupt())?, signal(SignalKind::quit())?],
             hang_up: signal(SignalKind::hangup())?,
-            others: [
-                signal(SignalKind::user_defined1())?,
-                signal(SignalKind::user_defined2())?,
-            ],
+            others: [signal(SignalKind::user_defined1())?, signal(SignalKind::user_defined2())?],
             hang_up_stops: io::stdin().is_terminal(),
         })
     }
@@ -77,10 +70,7 @@ mod tests {
 
     #[tokio::test]
     async fn repeated_sighup_counts_as_one_stop_signal() {
-        let mut signals = Signals {
-            hang_up_stops: true,
-            ..Signals::install().unwrap()
-        };
+        let mut signals = Signals { hang_up_stops: true, ..Signals::install().unwrap() };
         let send = |signal| kill_process(getpid(), signal).unwrap();
         send(Signal::HUP);
         assert_eq!(signals.wait_for_stop().await, SIGHUP_NAME);
@@ -88,11 +78,7 @@ mod tests {
         for _ in 0..20 {
             send(Signal::HUP);
             send(Signal::TERM);
-            assert_eq!(
-                signals.wait_for_stop().await,
-                "TERM",
-                "a second HUP is no second signal"
-            );
+            assert_eq!(signals.wait_for_stop().await, "TERM", "a second HUP is no second signal");
         }
     }
 }

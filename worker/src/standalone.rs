@@ -95,11 +95,7 @@ impl Folder {
             return Err(StandaloneError::OfANode(dir.to_owned()));
         }
         let path = dir.join(LOCK_FILE);
-        let lock = File::options()
-            .create(true)
-            .append(true)
-            .open(&path)
-            .map_err(failed(&path))?;
+        let lock = File::options().create(true).append(true).open(&path).map_err(failed(&path))?;
         match lock.try_lock() {
             Ok(()) => {}
             Err(TryLockError::WouldBlock) => return Err(StandaloneError::InUse(dir.to_owned())),
@@ -129,17 +125,12 @@ impl Folder {
     /// Checks that the folder belongs to this cluster, or notes that it does from now on.
     fn bind_to_cluster(&self, cluster: &str) -> Result<(), StandaloneError> {
         let path = self.dir.join(CLUSTER_FILE);
-        let failed = |source| StandaloneError::Folder {
-            path: path.clone(),
-            source,
-        };
+        let failed = |source| StandaloneError::Folder { path: path.clone(), source };
         match read(&path).map_err(failed)? {
             Some(known) if known == cluster => Ok(()),
-            Some(known) => Err(StandaloneError::OtherCluster {
-                dir: self.dir.clone(),
-                known,
-                found: cluster.to_owned(),
-            }),
+            Some(known) => {
+                Err(StandaloneError::OtherCluster { dir: self.dir.clone(), known, found: cluster.to_owned() })
+            }
             None => write(&self.dir, CLUSTER_FILE, cluster).map_err(failed),
         }
     }
@@ -172,10 +163,7 @@ fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
 /// The host's own name, as far as it makes a name.
 pub(crate) fn hostname() -> String {
     let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-    let plain: String = name
-        .chars()
-        .filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c))
-        .collect();
+    let plain: String = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c)).collect();
     // A name has 256 bytes.
     let short: String = plain.chars().take(200).collect();
     if short.is_empty() { "worker".to_owned() } else { short }
@@ -229,15 +217,8 @@ impl StandaloneWorker {
             }
         }
         let credentials = credentials(config.token_file.as_deref(), config.cluster_key_file.as_deref())?;
-        let client = Client::builder()
-            .endpoints(&config.join)
-            .credentials(credentials.clone());
-        Ok(Self {
-            client: client.build()?,
-            config,
-            folder,
-            credentials,
-        })
+        let client = Client::builder().endpoints(&config.join).credentials(credentials.clone());
+        Ok(Self { client: client.build()?, config, folder, credentials })
     }
 
     /// Returns the configuration, with the name that the folder gave.
@@ -253,12 +234,7 @@ impl StandaloneWorker {
         if let Some(cluster) = self.fetch_cluster_id().await {
             self.folder.bind_to_cluster(&cluster)?;
         }
-        let Self {
-            config,
-            folder,
-            credentials,
-            ..
-        } = self;
+        let Self { config, folder, credentials, .. } = self;
         let folder = Arc::new(folder);
         let known = folder.clone();
         let mut join = config.join.clone();
@@ -293,12 +269,7 @@ impl StandaloneWorker {
         };
         let worker = Worker::start(options, credentials)?;
         tokio::spawn(store_cluster_id(folder.clone(), worker.status()));
-        Ok(RunningWorker {
-            config,
-            worker,
-            tracer,
-            _folder: folder,
-        })
+        Ok(RunningWorker { config, worker, tracer, _folder: folder })
     }
 
     /// Asks which cluster this is, until a node answers. The own token of a worker may not ask, and a worker that may have runs to adopt
@@ -353,11 +324,7 @@ mod tests {
         let path = dir.path().join("w");
         let folder = Folder::open(&path, "").unwrap();
         let name = folder.name.clone();
-        assert!(
-            name.rsplit_once('-')
-                .is_some_and(|(host, made)| !host.is_empty() && made.len() == 8),
-            "{name}"
-        );
+        assert!(name.rsplit_once('-').is_some_and(|(host, made)| !host.is_empty() && made.len() == 8), "{name}");
         assert!(matches!(Folder::open(&path, ""), Err(StandaloneError::InUse(_))));
         assert_eq!(folder.cluster(), "");
         folder.bind_to_cluster("c1").unwrap();

@@ -88,11 +88,7 @@ impl Tracer {
             return Self::default();
         }
         Self::connect(endpoint, service, name).unwrap_or_else(|problem| {
-            tracing::error!(
-                endpoint,
-                problem,
-                "no traces are sent: the address of the collector cannot be used"
-            );
+            tracing::error!(endpoint, problem, "no traces are sent: the address of the collector cannot be used");
             Self::default()
         })
     }
@@ -132,11 +128,7 @@ impl Tracer {
         let Some(queue) = self.0.as_ref().filter(|_| span.context.sampled) else {
             return;
         };
-        if queue
-            .items
-            .try_send(ExportQueueItem::Span(Box::new(to_span_data(span))))
-            .is_err()
-        {
+        if queue.items.try_send(ExportQueueItem::Span(Box::new(to_span_data(span)))).is_err() {
             queue.counts.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
@@ -165,9 +157,7 @@ impl Tracer {
     }
 
     fn read_counter(&self, of: impl Fn(&SpanCounts) -> &AtomicU64) -> u64 {
-        self.0
-            .as_ref()
-            .map_or(0, |queue| of(&queue.counts).load(Ordering::Relaxed))
+        self.0.as_ref().map_or(0, |queue| of(&queue.counts).load(Ordering::Relaxed))
     }
 }
 
@@ -185,11 +175,7 @@ async fn export(exporter: SpanExporter, mut queue: mpsc::Receiver<ExportQueueIte
             }
         }
         let count = spans.len() as u64;
-        let sent = if spans.is_empty() {
-            Ok(())
-        } else {
-            exporter.export(spans).await
-        };
+        let sent = if spans.is_empty() { Ok(()) } else { exporter.export(spans).await };
         match sent {
             Ok(()) => {
                 counts.exported.fetch_add(count, Ordering::Relaxed);
@@ -225,10 +211,7 @@ async fn fill_batch(items: &mut Vec<ExportQueueItem>, queue: &mut mpsc::Receiver
 
 fn to_span_data(span: Span) -> SpanData {
     let mut links = SpanLinks::default();
-    links.links.extend(
-        span.cause
-            .map(|cause| Link::new(to_span_context(cause, true), Vec::new(), 0)),
-    );
+    links.links.extend(span.cause.map(|cause| Link::new(to_span_context(cause, true), Vec::new(), 0)));
     SpanData {
         span_context: to_span_context(span.context, false),
         parent_span_id: span.parent.map_or(SpanId::INVALID, |parent| SpanId::from(parent.span)),

@@ -121,9 +121,7 @@ impl CommandUsers {
     fn namespace_context(&self, namespace: &str) -> Result<ProcessContext, String> {
         let failed = |e| format!("the work folder of namespace {namespace:?} cannot be made: {e}");
         Ok(if self.separates_namespaces {
-            let user = self
-                .of_namespaces
-                .find(namespace, |namespace| self.namespace_user(namespace))?;
+            let user = self.of_namespaces.find(namespace, |namespace| self.namespace_user(namespace))?;
             let work = self.folders.get_or_create(namespace, Some(&user.credentials));
             let work = work.map_err(failed)?;
             ProcessContext {
@@ -159,9 +157,9 @@ impl CommandUsers {
             Some(user) => Ok(user),
             None => match self.folders.reserve_id(namespace, accounts::is_id_unused) {
                 Ok(id) => Ok(User::without_account(name, id)),
-                Err(e) => Err(format!(
-                    "namespace {namespace:?} has no user on this worker: {e}; create the account {name:?}"
-                )),
+                Err(e) => {
+                    Err(format!("namespace {namespace:?} has no user on this worker: {e}; create the account {name:?}"))
+                }
             },
         }
     }
@@ -172,10 +170,7 @@ impl CommandUsers {
             check_privileged_user(name, &user, &self.allowed)?;
             let service = pam_service().filter(|_| user.has_account);
             ProcessContext {
-                login: service.map(|service| Login {
-                    service: service.to_owned(),
-                    user: user.name.clone(),
-                }),
+                login: service.map(|service| Login { service: service.to_owned(), user: user.name.clone() }),
                 name: user.name.into(),
                 home: user.home.into(),
                 credentials: Some(user.credentials),
@@ -211,11 +206,7 @@ fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Resul
 }
 
 fn pam_service() -> Option<&'static str> {
-    let exists = |service: &&str| {
-        PAM_FOLDERS
-            .iter()
-            .any(|folder| Path::new(folder).join(service).exists())
-    };
+    let exists = |service: &&str| PAM_FOLDERS.iter().any(|folder| Path::new(folder).join(service).exists());
     PAM_SERVICES.into_iter().find(exists)
 }
 
@@ -231,13 +222,7 @@ pub(crate) fn inspect_as<T: Send>(user: Option<&Credentials>, inspect: impl FnOn
         set_thread_res_uid(None, Uid::from_raw(user.uid), None).ok()?;
         Some(inspect())
     };
-    std::thread::scope(|scope| {
-        std::thread::Builder::new()
-            .spawn_scoped(scope, as_user)
-            .ok()?
-            .join()
-            .ok()?
-    })
+    std::thread::scope(|scope| std::thread::Builder::new().spawn_scoped(scope, as_user).ok()?.join().ok()?)
 }
 
 #[cfg(test)]
@@ -260,10 +245,8 @@ mod tests {
             ("60706", "60706", reserved, false, true),
             ("4711", "4711", 4711, false, true),
         ] {
-            let user = User {
-                has_account: name.parse::<u32>().is_err(),
-                ..User::without_account(name.to_owned(), uid)
-            };
+            let user =
+                User { has_account: name.parse::<u32>().is_err(), ..User::without_account(name.to_owned(), uid) };
             let is_allowed = |list| check_privileged_user(given, &user, &list).is_ok();
             let found = (is_allowed(AllowList::ANY), is_allowed(AllowList::from_names([given])));
             assert_eq!(found, (by_any, by_name), "{given}");
@@ -280,9 +263,7 @@ mod tests {
         let ids = |users: CommandUsers| -> Vec<u32> {
             let contexts =
                 (0..=RESERVED_IDS.count()).map(|number| users.process_context(&format!("n{number}"), None, None));
-            contexts
-                .map_while(|context| Some(context.ok()?.credentials?.uid))
-                .collect()
+            contexts.map_while(|context| Some(context.ok()?.credentials?.uid)).collect()
         };
         let mut first = ids(start());
         assert_eq!(ids(start()), first);

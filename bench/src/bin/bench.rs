@@ -52,11 +52,7 @@ async fn main() -> Result<()> {
 }
 
 async fn run(flags: Flags) -> Result<()> {
-    let settings = Settings {
-        duration: Duration::from_secs(flags.seconds),
-        rounds: flags.rounds,
-        queue: flags.tasks,
-    };
+    let settings = Settings { duration: Duration::from_secs(flags.seconds), rounds: flags.rounds, queue: flags.tasks };
     let named: Vec<&str> = flags.parts.iter().map(String::as_str).collect();
     let unknown = named.iter().find(|part| !PARTS.contains(*part));
     ensure!(
@@ -68,9 +64,7 @@ async fn run(flags: Flags) -> Result<()> {
     if let Some(other) = &flags.against {
         return compare_builds(other, &named, &settings).await;
     }
-    let parts = PARTS
-        .into_iter()
-        .filter(|part| named.is_empty() || named.contains(part));
+    let parts = PARTS.into_iter().filter(|part| named.is_empty() || named.contains(part));
     let mut results = Results {
         cores: std::thread::available_parallelism().map_or(1, std::num::NonZero::get),
         commit: command_output("git", &["rev-parse", "--short", "HEAD"]),
@@ -109,41 +103,22 @@ async fn compare_builds(other: &Path, parts: &[&str], settings: &Settings) -> Re
     }
     let folder = binaries::folder()?;
     let target = folder.parent().context("target/debug has a parent")?;
-    write(
-        &target.join("bench-against.json"),
-        &serde_json::to_string_pretty(&rows)?,
-    )
+    write(&target.join("bench-against.json"), &serde_json::to_string_pretty(&rows)?)
 }
 
 fn command_output(program: &str, arguments: &[&str]) -> String {
-    let output = Command::new(program)
-        .args(arguments)
-        .current_dir(binaries::repository())
-        .output();
-    output.map_or_else(
-        |_| "unknown".to_owned(),
-        |output| String::from_utf8_lossy(&output.stdout).trim().to_owned(),
-    )
+    let output = Command::new(program).args(arguments).current_dir(binaries::repository()).output();
+    output.map_or_else(|_| "unknown".to_owned(), |output| String::from_utf8_lossy(&output.stdout).trim().to_owned())
 }
 
 fn processor_name() -> String {
     let text = std::fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
     let name = text.lines().find_map(|line| line.strip_prefix("model name"));
-    name.map_or_else(
-        || "unknown".to_owned(),
-        |name| name.trim_start_matches([':', ' ', '\t']).to_owned(),
-    )
+    name.map_or_else(|| "unknown".to_owned(), |name| name.trim_start_matches([':', ' ', '\t']).to_owned())
 }
 
 fn format_table(results: &Results) -> String {
-    let Results {
-        cores,
-        commit,
-        date,
-        processor,
-        rows,
-        ..
-    } = results;
+    let Results { cores, commit, date, processor, rows, .. } = results;
     let mut text = format!(
         "Measured on {date} at commit {commit}. The nodes (every write synced), the load generator and the measurement shared {cores} cores \
          ({processor}). *Foreign cores* were used by other programs.\n\n\

@@ -70,17 +70,10 @@ async fn main() -> Result<()> {
         Mode::Batch => SubmitMode::Batch(flags.window),
         Mode::Stream => SubmitMode::Stream(flags.window),
         Mode::Lateness => {
-            let Some(endpoint) = flags.endpoint.first() else {
-                bail!("--endpoint names no node")
-            };
+            let Some(endpoint) = flags.endpoint.first() else { bail!("--endpoint names no node") };
             let mut client = SchedulerClient::new(keys::dial(endpoint, &token)?);
             let rate = flags.rate.unwrap_or(200.0);
-            let load = Lateness {
-                rate,
-                duration,
-                lead: Duration::from_secs(2),
-                pids: flags.pids,
-            };
+            let load = Lateness { rate, duration, lead: Duration::from_secs(2), pids: flags.pids };
             return print_report(&load.run(&mut client, "lateness").await?);
         }
     };

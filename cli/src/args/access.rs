@@ -19,11 +19,7 @@ use std::path::PathBuf;
 )]
 pub(crate) struct Login {
     /// Addresses of nodes, separated by commas
-    #[arg(
-        value_name = "HOST:PORT",
-        value_delimiter = ',',
-        required_unless_present = "data_dir"
-    )]
+    #[arg(value_name = "HOST:PORT", value_delimiter = ',', required_unless_present = "data_dir")]
     pub(crate) hosts: Vec<String>,
     /// Log in as an admin, with the cluster key in this data folder of a node, instead of a token
     #[arg(long, value_name = "FOLDER")]
@@ -64,15 +60,13 @@ pub(crate) enum TokenVerb {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "The token is shown once. The token of a user or a node works once, within an hour.\n\n\
+#[command(after_help = "The token is shown once. The token of a user or a node works once, within an hour.\n\n\
                   Examples:\n  \
                   schedcli token create ann --role submitter -n shop\n  \
                   schedcli token create support --role runner --tasks reindex\n  \
                   schedcli token create ci --role submitter -n shop --program\n  \
                   schedcli token create images --role worker --queues images,thumbnails\n  \
-                  schedcli token create n4 --role node"
-)]
+                  schedcli token create n4 --role node")]
 pub(crate) struct CreateToken {
     /// Name of the token's user
     #[arg(value_name = "NAME")]

@@ -71,9 +71,7 @@ pub(crate) struct Import {
 
 fn parse_user(text: &str) -> Result<String, &'static str> {
     let is_name = !text.is_empty() && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-@".contains(&b));
-    is_name
-        .then(|| text.to_owned())
-        .ok_or("expected the name of a user, for example backup")
+    is_name.then(|| text.to_owned()).ok_or("expected the name of a user, for example backup")
 }
 
 /// See [`Import::system`].

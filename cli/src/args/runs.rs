@@ -25,12 +25,10 @@ pub(crate) struct RunNow {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "Occurrences that have finished or have an unfinished run are left out.\n\
+#[command(after_help = "Occurrences that have finished or have an unfinished run are left out.\n\
                   Each run gets its scheduled time as SCHED_SCHEDULED_AT.\n\
                   `schedcli cancel --all --backfills TASK` ends a backfill.\n\n\
-                  Example:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to 2027-03-07T23:59:59Z"
-)]
+                  Example:\n  schedcli backfill report --from 2027-03-01T00:00:00Z --to 2027-03-07T23:59:59Z")]
 pub(crate) struct Backfill {
     /// The tasks
     #[arg(value_name = "ID|NAME", required = true)]

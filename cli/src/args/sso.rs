@@ -26,10 +26,8 @@ pub(crate) enum SsoVerb {
 }
 
 #[derive(Args, Debug)]
-#[command(
-    after_help = "The provider keeps its rules. Nobody gets in without one: see `schedcli sso allow`.\n\n\
-                  Example:\n  schedcli sso set company --issuer https://id.example.org --client-id sched --client-secret-file client.txt"
-)]
+#[command(after_help = "The provider keeps its rules. Nobody gets in without one: see `schedcli sso allow`.\n\n\
+                  Example:\n  schedcli sso set company --issuer https://id.example.org --client-id sched --client-secret-file client.txt")]
 pub(crate) struct SetProvider {
     /// Name of the provider, which the login page shows
     #[arg(value_name = "NAME")]

@@ -19,16 +19,7 @@ fn parse(line: &[&str]) -> Result<Cli, clap::Error> {
 fn valid_command_lines_are_accepted() {
     for line in [
         &["enqueue", "--in", "1s", "--sample", "ok"][..],
-        &[
-            "enqueue",
-            "--rrule",
-            "FREQ=DAILY",
-            "--rrule",
-            "FREQ=WEEKLY",
-            "--",
-            "ls",
-            "--all",
-        ],
+        &["enqueue", "--rrule", "FREQ=DAILY", "--rrule", "FREQ=WEEKLY", "--", "ls", "--all"],
         &["enqueue", "--priority", "-5", "--http", "GET http://x/"],
         &["enqueue", "-f", "-"],
         &["enqueue", "--image", "alpine"],
@@ -39,15 +30,7 @@ fn valid_command_lines_are_accepted() {
         &["status", "--endpoint", "a:1"],
         &["enqueue", "--at", "x", "--sample", "ok", "--dry-run"],
         &["list", "--state", "queued", "--label", "a=b", "--limit", "0"],
-        &[
-            "list",
-            "--state",
-            "waiting",
-            "--state",
-            "scheduled",
-            "--state",
-            "Paused",
-        ],
+        &["list", "--state", "waiting", "--state", "scheduled", "--state", "Paused"],
         &["export"],
         &["export", "1", "report", "-o", "json"],
         &["runs", "--state", "failed"],
@@ -62,15 +45,7 @@ fn valid_command_lines_are_accepted() {
         &["token", "create", "ann", "--role", "submitter", "-n", "shop,web"],
         &["token", "revoke", "7", "8"],
         &["secret", "set", "db", "-n", "shop"],
-        &[
-            "namespace",
-            "set",
-            "shop",
-            "--actions",
-            "http,worker",
-            "--http",
-            "public,10.0.0.0/8",
-        ],
+        &["namespace", "set", "shop", "--actions", "http,worker", "--http", "public,10.0.0.0/8"],
         &["secret", "set", "db", "--hosts", "a.org,b.org"],
         &["cluster", "rotate-key", "--now", "-y"],
         &["audit", "-f", "-o", "json"],
@@ -112,15 +87,7 @@ fn invalid_command_lines_exit_with_usage_error() {
         &["show"],
         &["calendar", "import", "holidays"],
         &["calendar", "import", "holidays", "a.ics", "--url", "https://x"],
-        &[
-            "calendar",
-            "import",
-            "holidays",
-            "--url",
-            "https://x",
-            "--until",
-            "2027-01-01",
-        ],
+        &["calendar", "import", "holidays", "--url", "https://x", "--until", "2027-01-01"],
         &["completions", "cmd.exe"],
         &["frobnicate"],
         &["login"],
@@ -143,17 +110,9 @@ fn task_field_table() -> String {
     let mut table = String::from("| flag | field | meaning |\n|---|---|---|\n");
     let cell = |text: &str| text.replace('|', "\\|");
     for field in sched_document::fields() {
-        let dashes = if field.form == ValueKind::Command {
-            "--"
-        } else {
-            &format!("--{}", flag_name(&field.name))
-        };
+        let dashes = if field.form == ValueKind::Command { "--" } else { &format!("--{}", flag_name(&field.name)) };
         let flag = format!("{dashes} {}", field.value);
-        let (flag, name, help) = (
-            cell(flag.trim()),
-            &field.name,
-            cell(&replace_fields_with_flags(&field.help)),
-        );
+        let (flag, name, help) = (cell(flag.trim()), &field.name, cell(&replace_fields_with_flags(&field.help)));
         table.push_str(&format!("| `{flag}` | `{name}` | {help} |\n"));
     }
     table
@@ -167,9 +126,7 @@ fn task_docs_list_every_flag_and_field() {
 /// Compares the end of a page with what the program says, or rewrites it.
 fn assert_page_ends_with_table(page: &str, table: &str) {
     const MARK: &str = "from the program itself. -->\n\n";
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("../docs")
-        .join(page);
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
     let page = std::fs::read_to_string(&path).expect("the page");
     let (text, listed) = page.split_once(MARK).expect("the mark");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {
@@ -186,11 +143,7 @@ const FREE_FORM_FLAGS: &[(&str, &str, &str)] = &[
     ("enqueue", "entrypoint", "any text"),
     ("pause", "note", "any text"),
     ("shutdown", "message", "any text"),
-    (
-        "update",
-        "unset",
-        "looked up in the task, once it is read; tested with the verb",
-    ),
+    ("update", "unset", "looked up in the task, once it is read; tested with the verb"),
     ("runs", "queue", "any text may be a queue without runs"),
     ("logs", "worker", "the cluster knows the workers of a run"),
     ("next", "name", "any text is hashed"),
@@ -230,20 +183,12 @@ fn every_value_flag_has_an_invalid_value_case() {
     };
     let known = |verb: &str, flag: &str| stands(verb, flag) || verb == "update" && stands("enqueue", flag);
     let missing: Vec<_> = flags.iter().filter(|(verb, flag)| !known(verb, flag)).collect();
-    assert!(
-        missing.is_empty(),
-        "add rows to cli/tests/command_line/wrong_values.rs: {missing:?}"
-    );
+    assert!(missing.is_empty(), "add rows to cli/tests/command_line/wrong_values.rs: {missing:?}");
     let is_flag = |verb: &str, flag: &str| flags.iter().any(|known| *known == (verb.to_owned(), flag.to_owned()));
-    for (verb, flag) in rows
-        .iter()
-        .map(|row| (row.verb, row.flag))
-        .chain(FREE_FORM_FLAGS.iter().map(|row| (row.0, row.1)))
+    for (verb, flag) in
+        rows.iter().map(|row| (row.verb, row.flag)).chain(FREE_FORM_FLAGS.iter().map(|row| (row.0, row.1)))
     {
-        assert!(
-            is_flag(verb, flag),
-            "{verb} --{flag} is in the table and does not exist"
-        );
+        assert!(is_flag(verb, flag), "{verb} --{flag} is in the table and does not exist");
     }
 }
 
@@ -266,9 +211,8 @@ fn list_verbs(command: &clap::Command, name: &str, table: &mut String) {
     for verb in command.get_subcommands() {
         let name = format!("{name}{}", verb.get_name());
         if let Some((_, heading)) = VERB_GROUPS.iter().find(|(first, _)| *first == name) {
-            table.push_str(&format!(
-                "\n## {heading}\n\n| verb | what it does | arguments and flags |\n|---|---|---|\n"
-            ));
+            table
+                .push_str(&format!("\n## {heading}\n\n| verb | what it does | arguments and flags |\n|---|---|---|\n"));
         }
         if verb.is_subcommand_required_set() {
             list_verbs(verb, &format!("{name} "), table);

@@ -17,21 +17,14 @@ pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelV
                 Some(address) => address,
                 None => String::from_utf8_lossy(&input::read_secret("Address: ", NOTIFY_URL_BYTES_MAX)?).into_owned(),
             };
-            let request = v1::SetChannelRequest {
-                request: None,
-                name,
-                address,
-                format: format.unwrap_or_default(),
-            };
+            let request = v1::SetChannelRequest { request: None, name, address, format: format.unwrap_or_default() };
             let channel = ChannelView::from(client.call(request).await?);
             cluster.print(&channel, |channel| format_channels(std::slice::from_ref(channel)))
         }
         ChannelVerb::Test { name } => {
             let test = ChannelTestView::from(client.call(v1::TestChannelRequest { name }).await?);
             let verdict = if test.accepted { "accepted" } else { "not accepted" };
-            cluster.print(&test, |test| {
-                format!("{verdict}: {}\n", output::escape_controls(&test.answer))
-            })?;
+            cluster.print(&test, |test| format!("{verdict}: {}\n", output::escape_controls(&test.answer)))?;
             test.accepted.then_some(()).ok_or(CliError::AlreadyReported(REFUSED))
         }
         ChannelVerb::List => {
@@ -54,18 +47,14 @@ pub(super) async fn dismiss(cluster: &CommandContext, ids: &[String]) -> Result<
             id: id.to_owned(),
         })
     };
-    call_for_each(ids.iter().map(|id| (id.as_str(), id.as_str())), one)
-        .await
-        .1
+    call_for_each(ids.iter().map(|id| (id.as_str(), id.as_str())), one).await.1
 }
 
 fn format_channels(channels: &[ChannelView]) -> String {
     let mut table = Table::new(&["NAME", "FORMAT", "DESTINATION", "DEFAULT", "PROBLEM"]);
     for channel in channels {
-        let (default, problem) = (
-            if channel.default { "yes" } else { "no" },
-            channel.problem.as_deref().unwrap_or("-"),
-        );
+        let (default, problem) =
+            (if channel.default { "yes" } else { "no" }, channel.problem.as_deref().unwrap_or("-"));
         table.add_row([&channel.name, &channel.format, &channel.destination, default, problem].map(str::to_owned));
     }
     table.render()

@@ -60,12 +60,7 @@ pub(super) async fn apply_text(
     args: &ApplyOptions,
 ) -> Result<(), CliError> {
     let (submissions, numbers) = parse_submissions(cluster, file, &name, text)?;
-    let mut refusals = RefusalPrinter {
-        name,
-        numbers,
-        told: 0,
-        code: None,
-    };
+    let mut refusals = RefusalPrinter { name, numbers, told: 0, code: None };
     let mut applied = if args.dry_run {
         dry_run(cluster, &submissions, &mut refusals).await?
     } else {
@@ -137,12 +132,7 @@ async fn submit(
             // The rest of the file would fail the same way, each task after its own deadline.
             Err(error) if error.is_unreachable() => {
                 progress.finish_and_clear();
-                let done = format!(
-                    "{}: {} of {} tasks are in, then",
-                    refusals.name,
-                    accepted.len(),
-                    submissions.len()
-                );
+                let done = format!("{}: {} of {} tasks are in, then", refusals.name, accepted.len(), submissions.len());
                 return Err(CliError::About(done, Box::new(error)));
             }
             Err(error) => {
@@ -229,10 +219,7 @@ fn parse_submissions(
     let mut names = BTreeMap::new();
     for (index, document) in documents.iter().enumerate() {
         let task = document.to_task(&context).map_err(|problem| {
-            let called = document
-                .text("name")
-                .map(|name| format!(" ({name})"))
-                .unwrap_or_default();
+            let called = document.text("name").map(|name| format!(" ({name})")).unwrap_or_default();
             CliError::Usage(format!("{name}, task {}{called}: {problem}", index + 1))
         })?;
         if let Some(called) = &task.spec.name {
@@ -248,10 +235,7 @@ fn parse_submissions(
     }
     let specs: Vec<&TaskSpec> = submissions.iter().map(|submission| &submission.spec).collect();
     let order = sort_parents_first(&specs).map_err(|circle| {
-        let names: Vec<&str> = circle
-            .iter()
-            .filter_map(|place| specs[*place].name.as_deref())
-            .collect();
+        let names: Vec<&str> = circle.iter().filter_map(|place| specs[*place].name.as_deref()).collect();
         let what = match names[..] {
             [name] => format!("task {name} follows itself"),
             _ => format!("these tasks follow each other in a circle: {}", names.join(", ")),
@@ -283,9 +267,9 @@ async fn apply_task_if_name_may_be_taken(
 ) -> Result<AppliedTaskView, ClientError> {
     let may_exist = [Some(v1::FailureKind::NameTaken), Some(v1::FailureKind::Invalid)];
     match reply {
-        Err(error) if submission.spec.name.is_some() && may_exist.contains(&error.refusal()) => Ok(
-            AppliedTaskView::from_reply(cluster.client.call(submission.to_apply_request()).await?, false),
-        ),
+        Err(error) if submission.spec.name.is_some() && may_exist.contains(&error.refusal()) => {
+            Ok(AppliedTaskView::from_reply(cluster.client.call(submission.to_apply_request()).await?, false))
+        }
         reply => Ok(created_result(reply?, submission)),
     }
 }
@@ -299,10 +283,7 @@ async fn dry_run(
     let (mut applied, mut changed, mut created) = (Vec::new(), Vec::new(), BTreeSet::new());
     for (index, submission) in submissions.iter().enumerate() {
         let spec = &submission.spec;
-        let mut request = v1::ApplyRequest {
-            dry_run: true,
-            ..submission.to_apply_request()
-        };
+        let mut request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
         let created_name = |parent: &TaskRef| match parent {
             TaskRef::Name { namespace, name } if created.contains(&(namespace, Some(name))) => Some(name.clone()),
             _ => None,

@@ -52,9 +52,7 @@ pub(super) async fn back_up(cluster: &CommandContext, args: &Backup) -> Result<(
     if !args.without_key && args.passphrase_file.is_none() {
         output::print_hint("the file contains the cluster key: every reader of it is an admin");
     }
-    cluster.print(&written, |written| {
-        format!("{}: {} bytes, as of {}\n", written.file, written.bytes, written.at)
-    })
+    cluster.print(&written, |written| format!("{}: {} bytes, as of {}\n", written.file, written.bytes, written.at))
 }
 
 fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, CliError> {
@@ -104,12 +102,7 @@ impl AtomicFile {
             _ => PathBuf::from("."),
         };
         let file = tempfile::Builder::new().prefix(".sched-backup-").tempfile_in(&folder);
-        Ok(Self {
-            file: file.map_err(|error| failed(&error))?,
-            path: path.to_owned(),
-            folder,
-            unsynced: 0,
-        })
+        Ok(Self { file: file.map_err(|error| failed(&error))?, path: path.to_owned(), folder, unsynced: 0 })
     }
 
     fn write(&mut self, bytes: &[u8]) -> Result<(), CliError> {

@@ -80,33 +80,20 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     let in_file = |problem: String| CliError::Usage(format!("{file}, {problem}"));
     let events = calendar::read(&bytes, &options).map_err(in_file)?;
     report_skipped_entries(&file, &events.left_out, args.strict)?;
-    let effect = if args.invert {
-        EventEffect::Open
-    } else {
-        EventEffect::Close
-    };
+    let effect = if args.invert { EventEffect::Open } else { EventEffect::Close };
     let open = parse_open_times(&args.open, &events.zone, &zones)?;
-    let spec = events
-        .to_calendar(effect, &open, &zones)
-        .map_err(|problem| CliError::Usage(format!("{file}: {problem}")))?;
-    let spec = CalendarSpec {
-        description: args.change.description.clone(),
-        ..spec
-    };
+    let spec =
+        events.to_calendar(effect, &open, &zones).map_err(|problem| CliError::Usage(format!("{file}: {problem}")))?;
+    let spec = CalendarSpec { description: args.change.description.clone(), ..spec };
     save_calendar(cluster, &args.name, &spec).await?;
     if events.assumes_utc {
         let warning = "the file names no time zone, so days and local times are in UTC; --tz sets another";
         output::print_message(&format!("schedcli: warning: {warning}"));
     }
     if spec.entry_count() == 0 {
-        output::print_message(&format!(
-            "schedcli: warning: the calendar closes no time from {from} to {until}"
-        ));
+        output::print_message(&format!("schedcli: warning: the calendar closes no time from {from} to {until}"));
     }
-    output::print_hint(&format!(
-        "{} events, recurring ones up to {until}, in time zone {}",
-        events.count, events.zone
-    ));
+    output::print_hint(&format!("{} events, recurring ones up to {until}, in time zone {}", events.count, events.zone));
     Ok(())
 }
 
@@ -125,12 +112,7 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
     validate::validate_calendar_source(&source).map_err(|reject| CliError::Usage(format!("--{reject}")))?;
     let spec = CalendarSpec {
         source: Some(Box::new(source)),
-        ..CalendarSpec::new(
-            args.change.description.clone(),
-            "UTC".to_owned(),
-            Vec::new(),
-            Vec::new(),
-        )
+        ..CalendarSpec::new(args.change.description.clone(), "UTC".to_owned(), Vec::new(), Vec::new())
     };
     save_calendar(cluster, &args.name, &spec).await?;
     output::print_hint("the leader reads the address again every day; `schedcli calendar get` shows how that goes");
@@ -152,11 +134,7 @@ fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool
     for one in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
         output::print_message(&format!("schedcli: left out: {file}, {one}"));
     }
-    if let Some(more) = left_out
-        .len()
-        .checked_sub(SKIPPED_ENTRIES_PRINTED_MAX)
-        .filter(|more| *more > 0)
-    {
+    if let Some(more) = left_out.len().checked_sub(SKIPPED_ENTRIES_PRINTED_MAX).filter(|more| *more > 0) {
         output::print_message(&format!("schedcli: left out: {more} more"));
     }
     if is_strict && !left_out.is_empty() {
@@ -188,11 +166,7 @@ async fn get(cluster: &CommandContext, args: &CalendarName) -> Result<(), CliErr
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let namespace = cluster.global.namespace().to_owned();
-    let calendars = cluster
-        .client
-        .call(v1::ListCalendarsRequest { namespace })
-        .await?
-        .calendars;
+    let calendars = cluster.client.call(v1::ListCalendarsRequest { namespace }).await?.calendars;
     let calendars: Vec<_> = calendars.into_iter().map(CalendarSummary::from).collect();
     cluster.print(&calendars, |calendars| view::format_calendar_table(calendars))
 }

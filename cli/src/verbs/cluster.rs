@@ -45,9 +45,7 @@ pub(super) async fn clear_spool(cluster: &CommandContext, args: &ClearSpool) -> 
         output::print_message("schedcli: nothing was removed");
         return Err(CliError::AlreadyReported(REFUSED));
     }
-    let cleared = ClearedSpoolView {
-        removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed,
-    };
+    let cleared = ClearedSpoolView { removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed };
     cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))
 }
 
@@ -79,9 +77,5 @@ pub(super) async fn reset_clock(cluster: &CommandContext) -> Result<(), CliError
 pub(super) async fn check_cluster(cluster: &CommandContext) -> Result<(), CliError> {
     let check = ClusterCheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
     cluster.print(&check, view::format_check_result)?;
-    if check.ok {
-        Ok(())
-    } else {
-        Err(CliError::AlreadyReported(REFUSED))
-    }
+    if check.ok { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
 }

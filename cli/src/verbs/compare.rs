@@ -24,9 +24,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     };
     let file = match log.as_os_str() == "-" {
         true if args.paths.iter().any(|path| path == log) => {
-            return Err(failed(
-                "standard input cannot have both the jobs and the log".to_owned(),
-            ));
+            return Err(failed("standard input cannot have both the jobs and the log".to_owned()));
         }
         true => None,
         false => Some(std::fs::File::open(log).map_err(|error| failed(error.to_string()))?),
@@ -34,11 +32,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     let jobs = import::read_jobs(args)?;
     let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
     let zones = SystemZones::open();
-    let context = Context {
-        zones: &zones,
-        zone: &zone,
-        now: now(),
-    };
+    let context = Context { zones: &zones, zone: &zone, now: now() };
     // The log of a single host needs no name.
     let host = machine::host_name(args).unwrap_or_default();
     let mut comparer = LogComparer::new(&jobs, &host, &context);
@@ -48,9 +42,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     };
     read.map_err(|error| failed(error.to_string()))?;
     let comparison = comparer.finish().map_err(failed)?;
-    output::print_data(global.output, &comparison, |comparison| {
-        format_comparison(comparison, system, &zone)
-    })
+    output::print_data(global.output, &comparison, |comparison| format_comparison(comparison, system, &zone))
 }
 
 /// Passes the lines of a log on, each up to the limit.
@@ -105,10 +97,7 @@ fn format_comparison(comparison: &Comparison, system: &str, zone: &str) -> Strin
         text += &format!("\nLeft out: {lines} outside this period; at most a month is compared\n");
     }
     if comparison.lines_not_understood > 0 {
-        text += &format!(
-            "\nNot understood: {}\n",
-            count_of(comparison.lines_not_understood, "line")
-        );
+        text += &format!("\nNot understood: {}\n", count_of(comparison.lines_not_understood, "line"));
     }
     text
 }

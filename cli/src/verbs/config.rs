@@ -20,7 +20,5 @@ pub(super) async fn run_config_command(cluster: &CommandContext, verb: &ConfigVe
         ConfigVerb::Set { settings } => settings.iter().any(|(key, _)| *key == setting.key),
         ConfigVerb::Unset { keys } => keys.contains(&setting.key),
     };
-    cluster.print(&settings, |settings| {
-        view::format_settings_table(settings.iter().filter(is_named))
-    })
+    cluster.print(&settings, |settings| view::format_settings_table(settings.iter().filter(is_named)))
 }

@@ -43,9 +43,7 @@ pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), 
         token_id: context.token.id,
     };
     let contexts: Vec<_> = contexts.into_iter().map(view).collect();
-    output::print_data(global.output, &contexts, |contexts| {
-        view::format_context_table(contexts)
-    })
+    output::print_data(global.output, &contexts, |contexts| view::format_context_table(contexts))
 }
 
 /// Returns the file with the user's contexts.
@@ -60,10 +58,7 @@ fn find_context(file: &Path, name: &str) -> Result<ClusterLogin, CliError> {
     let mut contexts = read(file)?.contexts;
     contexts.remove(name).ok_or_else(|| {
         let known: Vec<String> = contexts.into_keys().collect();
-        CliError::Usage(format!(
-            "there is no context {name:?}; known contexts: {}",
-            known.join(", ")
-        ))
+        CliError::Usage(format!("there is no context {name:?}; known contexts: {}", known.join(", ")))
     })
 }
 

@@ -53,21 +53,13 @@ async fn enqueue_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<
 
 /// Prints what would become of the task that flags describe.
 async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<(), CliError> {
-    let request = v1::ApplyRequest {
-        dry_run: true,
-        generation: Some(0),
-        ..submission.to_apply_request()
-    };
+    let request = v1::ApplyRequest { dry_run: true, generation: Some(0), ..submission.to_apply_request() };
     let applied = match cluster.client.call(request).await {
         Ok(reply) => apply::dry_run_result(reply, &submission.spec),
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
     warnings::print_from_node(cluster, [&applied.task]);
-    warnings::print(
-        cluster,
-        warnings::check_specs(cluster, std::iter::once(&submission.spec)),
-    )
-    .await;
+    warnings::print(cluster, warnings::check_specs(cluster, std::iter::once(&submission.spec))).await;
     cluster.print(&[applied], |applied| crate::view::format_apply_results(applied))
 }
 
@@ -79,10 +71,7 @@ fn report_due_time(spec: &TaskSpec, document: &Document, handle: &ChangedTaskVie
             let zone = spec.time_zone().unwrap_or_default();
             let clock = format_in_zone(due, zone);
             let here = jiff::tz::TimeZone::system();
-            let local = here
-                .iana_name()
-                .map(|name| format_in_zone(due, name))
-                .filter(|local| *local != clock);
+            let local = here.iana_name().map(|name| format_in_zone(due, name)).filter(|local| *local != clock);
             let local = local.map(|local| format!(" ({local} here)")).unwrap_or_default();
             let wait =
                 u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", format_duration(ms)));
@@ -127,8 +116,6 @@ fn name_taken_message(task: &v1::Task) -> String {
 fn submission_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<Submission, CliError> {
     let (zones, folder) = (SystemZones::open(), current_folder()?);
     let context = document_context(&zones, &folder, cluster.global.namespace());
-    let task = expand_file_references(&args.task.0, &folder)?
-        .to_task(&context)
-        .map_err(usage_error)?;
+    let task = expand_file_references(&args.task.0, &folder)?.to_task(&context).map_err(usage_error)?;
     Ok(to_submission(task))
 }

@@ -54,20 +54,13 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     let references: Vec<&TaskSpec> = specs.iter().collect();
     // Tasks of a cluster follow each other in a cycle only after changes that it does not refuse. Then any order is as good.
     let order = sort_parents_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
-    let documents: Vec<Document> = order
-        .into_iter()
-        .map(|place| Document::from_spec(&specs[place]))
-        .collect();
+    let documents: Vec<Document> = order.into_iter().map(|place| Document::from_spec(&specs[place])).collect();
     let format = match cluster.global.output {
         Format::Json => Format::Json,
         Format::Table | Format::Wide | Format::Yaml => Format::Yaml,
     };
     output::print_data(format, &documents, |_| String::new())?;
-    if is_complete {
-        Ok(())
-    } else {
-        Err(CliError::AlreadyReported(REFUSED))
-    }
+    if is_complete { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
 }
 
 /// Warns of tasks that another cluster would run again or refuse. Their documents stay exact, so that this cluster finds them unchanged.
@@ -76,9 +69,7 @@ fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
     for (task, spec) in tasks.iter().zip(specs) {
         let warn = |problem: &str| {
             let called = spec.name.clone().unwrap_or_else(|| task.id.to_string());
-            output::print_message(&output::escape_controls(&format!(
-                "schedcli: warning: task {called} {problem}"
-            )));
+            output::print_message(&output::escape_controls(&format!("schedcli: warning: task {called} {problem}")));
         };
         let runs_once = ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot;
         if task.ended_at_unix_ms.is_some() || runs_once && task.newest_run > 0 {

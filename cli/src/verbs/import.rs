@@ -85,9 +85,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         spared_prefixes: invalid
             .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
             .collect(),
-        prune: args
-            .prune
-            .then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), system_name(args.system).to_owned())),
+        prune: args.prune.then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), system_name(args.system).to_owned())),
         wait: false,
     };
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
@@ -113,10 +111,7 @@ fn warn_of_differences(global: &GlobalOptions, jobs: &[Job]) {
 /// Returns advice about the users that the commands name. A new cluster allows none.
 fn allowed_users_advice(jobs: &[Job], namespace: &str) -> String {
     let documents = to_documents(jobs);
-    let users: BTreeSet<&str> = documents
-        .iter()
-        .filter_map(|task| task.text(name::ACTION_USER))
-        .collect();
+    let users: BTreeSet<&str> = documents.iter().filter_map(|task| task.text(name::ACTION_USER)).collect();
     if users.is_empty() {
         return String::new();
     }
@@ -172,11 +167,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         None if args.take_over || args.paths.is_empty() => daemon_zone_name()?,
         None => system_zone_name()?,
     };
-    let context = Context {
-        zones: &zones,
-        zone: &zone,
-        now: now(),
-    };
+    let context = Context { zones: &zones, zone: &zone, now: now() };
     let mut jobs = match args.system {
         SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context).map_err(CliError::Usage)?,
         SourceSystem::Systemd => sched_import::import_systemd(&files, &context).map_err(CliError::Usage)?,
@@ -198,22 +189,11 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         let what = format!("no job of {} in {} files", system_name(args.system), files.len());
         return Err(CliError::Usage(what));
     }
-    let required: Vec<String> = args
-        .require
-        .iter()
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
+    let required: Vec<String> = args.require.iter().map(|(key, value)| format!("{key}={value}")).collect();
     // A label that is given replaces the one that the job asks for.
-    let is_given = |label: &str| {
-        args.require
-            .iter()
-            .any(|(key, _)| label.split('=').next() == Some(key.as_str()))
-    };
+    let is_given = |label: &str| args.require.iter().any(|(key, _)| label.split('=').next() == Some(key.as_str()));
     for task in jobs.iter_mut().filter_map(|job| job.task.as_mut()) {
-        let kept = task
-            .policy
-            .pairs()
-            .filter(|(name, text)| *name != "require" || !is_given(text));
+        let kept = task.policy.pairs().filter(|(name, text)| *name != "require" || !is_given(text));
         let pairs = kept.chain(required.iter().map(|label| ("require", label.as_str())));
         task.policy = PolicySpec::parse(pairs).map_err(usage_error)?;
     }
@@ -231,9 +211,7 @@ fn detect_cron_dialect() -> Result<Dialect, CliError> {
         return Err(CliError::Usage(what.to_owned()));
     }
     let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
-    let lines = release
-        .lines()
-        .filter_map(|line| line.strip_prefix("ID=").or(line.strip_prefix("ID_LIKE=")));
+    let lines = release.lines().filter_map(|line| line.strip_prefix("ID=").or(line.strip_prefix("ID_LIKE=")));
     for word in lines.flat_map(|line| line.trim_matches('"').split(' ')) {
         match word {
             "debian" | "ubuntu" => return Ok(Dialect::Debian),
@@ -280,16 +258,8 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
     for job in jobs {
         let Some(task) = &job.task else { continue };
         let zone = task.time_zone().unwrap_or_default();
-        let here = if job.here == job.there {
-            "the same".to_owned()
-        } else {
-            format_times(&job.here, zone)
-        };
-        let there = if job.there.is_empty() {
-            "unknown".to_owned()
-        } else {
-            format_times(&job.there, zone)
-        };
+        let here = if job.here == job.there { "the same".to_owned() } else { format_times(&job.here, zone) };
+        let there = if job.there.is_empty() { "unknown".to_owned() } else { format_times(&job.there, zone) };
         if names.insert((&job.namespace, &job.name)) {
             table.add_row([job.name.clone(), job.words.clone(), there, here]);
         }
@@ -305,13 +275,7 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
             .collect();
         if !lines.is_empty() {
             // Writing into a String cannot fail.
-            let _ = write!(
-                details,
-                "\n{} ({})\n  {}\n",
-                job.name,
-                to_one_line(&job.source),
-                lines.join("\n  ")
-            );
+            let _ = write!(details, "\n{} ({})\n  {}\n", job.name, to_one_line(&job.source), lines.join("\n  "));
         }
     }
     let without = jobs.iter().filter(|job| job.task.is_none());
@@ -325,9 +289,7 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
         false => "",
     };
     let first = jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL));
-    let common = COMMON_DIFFERENCES
-        .iter()
-        .find(|(system, _)| first.is_some_and(|first| first == system));
+    let common = COMMON_DIFFERENCES.iter().find(|(system, _)| first.is_some_and(|first| first == system));
     let common = common.map_or("", |(_, text)| text);
     format!("{}{once}{common}{details}{head}{}", table.render(), without.concat())
 }
@@ -345,10 +307,7 @@ fn format_times(times: &[Timestamp], zone: &str) -> String {
         text.split(' ').skip(1).take(2).collect::<Vec<_>>().join(" ")
     };
     let texts: Vec<String> = times.iter().map(clock).collect();
-    let short = texts
-        .iter()
-        .enumerate()
-        .map(|(number, text)| if number == 0 { text } else { &text[5..] });
+    let short = texts.iter().enumerate().map(|(number, text)| if number == 0 { text } else { &text[5..] });
     short.collect::<Vec<&str>>().join(", ")
 }
 
@@ -376,11 +335,7 @@ pub(super) fn explain_expression(format: Format, from: &str, args: &NextOccurren
         Some(after) => parse_instant_flag("--after", after, tz)?,
         None => now(),
     };
-    let context = Context {
-        zones: &zones,
-        zone,
-        now: after,
-    };
+    let context = Context { zones: &zones, zone, now: after };
     let text = args.expression.as_deref().unwrap_or_default();
     let dialect: Dialect = from.parse().map_err(CliError::Usage)?;
     let read = sched_import::translate_expression(dialect, text, &context).map_err(|problem| {

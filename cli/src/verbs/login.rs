@@ -20,10 +20,7 @@ const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
     let (options, file) = (client_options(global)?, contexts::contexts_path()?);
     let hosts = login_addresses(global, args);
-    let name = global
-        .context
-        .clone()
-        .unwrap_or_else(|| default_context_name(&hosts[0]));
+    let name = global.context.clone().unwrap_or_else(|| default_context_name(&hosts[0]));
     validate::validate_name("--context", &name).map_err(CliError::usage)?;
     let admin = match &args.data_dir {
         Some(_) => Some(admin_name(args)?),
@@ -35,20 +32,14 @@ pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), C
     };
     let given = credentials.token().map_err(ClientError::from)?;
     contexts::check_can_store_login(&file, &name, given.cluster)?;
-    let client = Client::builder()
-        .endpoints(&hosts)
-        .credentials(credentials)
-        .options(options);
+    let client = Client::builder().endpoints(&hosts).credentials(credentials).options(options);
     let client = client.build()?;
     let token = match admin {
         Some(name) => client.create_token(admin_token_request(name)).await?,
         None => exchange_token(&client, given).await?,
     };
     contexts::update(&file, |contexts| {
-        let context = ClusterLogin {
-            endpoints: hosts,
-            token,
-        };
+        let context = ClusterLogin { endpoints: hosts, token };
         contexts.contexts.insert(name.clone(), context);
         contexts.current = Some(name);
     })?;
@@ -57,11 +48,7 @@ pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), C
 
 /// Returns the addresses to log in at; at least one.
 fn login_addresses(global: &GlobalOptions, args: &Login) -> Vec<String> {
-    let given = if args.hosts.is_empty() {
-        &global.endpoint
-    } else {
-        &args.hosts
-    };
+    let given = if args.hosts.is_empty() { &global.endpoint } else { &args.hosts };
     let given = given.iter().map(|host| host.trim().to_owned());
     let mut hosts: Vec<String> = given.filter(|host| !host.is_empty()).collect();
     if hosts.is_empty() {
@@ -146,11 +133,7 @@ async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientEr
 /// Prints the user's new identity. Commands use the namespace `default` unless they name another one, and not everybody has access to it.
 fn welcome_message(record: &v1::AccessToken) -> String {
     let who = format!("logged in as {}, with the role {}", record.name, record.role);
-    let names = record
-        .namespaces
-        .as_ref()
-        .map(|list| &list.names[..])
-        .unwrap_or_default();
+    let names = record.namespaces.as_ref().map(|list| &list.names[..]).unwrap_or_default();
     match names {
         [first, ..] if !names.iter().any(|name| name == DEFAULT_NAMESPACE) => {
             let first = shell_quote(first);
@@ -169,16 +152,12 @@ mod tests {
         let record = |names: &[&str]| v1::AccessToken {
             name: "ann".to_owned(),
             role: "submitter".to_owned(),
-            namespaces: (!names.is_empty()).then(|| v1::AllowList {
-                names: names.iter().map(ToString::to_string).collect(),
-            }),
+            namespaces: (!names.is_empty())
+                .then(|| v1::AllowList { names: names.iter().map(ToString::to_string).collect() }),
             ..v1::AccessToken::default()
         };
         for names in [&[][..], &["default", "shop"]] {
-            assert_eq!(
-                welcome_message(&record(names)),
-                "logged in as ann, with the role submitter"
-            );
+            assert_eq!(welcome_message(&record(names)), "logged in as ann, with the role submitter");
         }
         let limited = welcome_message(&record(&["my shop", "web"]));
         assert!(limited.ends_with("export SCHED_NAMESPACE='my shop'"), "{limited}");

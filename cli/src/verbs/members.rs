@@ -35,10 +35,7 @@ pub(super) async fn run_cluster_command(
             change_members(&cluster.client, Change::Remove(node)).await?
         }
         ClusterVerb::Replace(ReplaceNodeArgs { old, new }) => {
-            let (old, new) = (
-                find_node(cluster, old).await?,
-                wait_for_node(cluster, new, patience).await?,
-            );
+            let (old, new) = (find_node(cluster, old).await?, wait_for_node(cluster, new, patience).await?);
             change_after_catch_up(cluster, Change::Replace(ReplaceMember { old, new }), new, patience).await?
         }
         ClusterVerb::HandOver => transfer_leadership(cluster, patience).await?,
@@ -58,10 +55,13 @@ pub(super) async fn run_cluster_command(
 async fn upgrade(cluster: &CommandContext, patience: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
     // The leader asks the nodes for their releases once a second, so it may not know the release of a node that was just restarted.
-    let reply = retry_while_not_ready("for the nodes", patience, || async move {
-        client.call(v1::UpgradeRequest::default()).await
-    })
-    .await?;
+    let reply =
+        retry_while_not_ready(
+            "for the nodes",
+            patience,
+            || async move { client.call(v1::UpgradeRequest::default()).await },
+        )
+        .await?;
     let level = reply.level;
     cluster.print(&BTreeMap::from([("level", level)]), |_| {
         if reply.raised {

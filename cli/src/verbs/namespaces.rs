@@ -55,19 +55,14 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
             }
             (None, None) => rules_to_wire(&NamespaceRules::default()),
         });
-        let set = cluster
-            .client
-            .set_namespace(&args.name, rules.clone(), Some(generation));
+        let set = cluster.client.set_namespace(&args.name, rules.clone(), Some(generation));
         match set.await {
             Err(error) if attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
             generation => {
                 let generation = generation?;
                 warn_of_shared_users(&args.name, &rules, &known);
-                let now = NamespaceView::from(v1::Namespace {
-                    name: args.name.clone(),
-                    rules: Some(rules),
-                    generation,
-                });
+                let now =
+                    NamespaceView::from(v1::Namespace { name: args.name.clone(), rules: Some(rules), generation });
                 return cluster.print(&now, |now| view::format_namespace_table(std::slice::from_ref(now)));
             }
         }
@@ -147,9 +142,7 @@ impl RulesChange {
 /// Reads a number, or the word `none`.
 fn parse_limit(flag: &str, given: Option<&str>) -> Result<Option<Option<u64>>, CliError> {
     let limit = given.map(|text| (text != "none").then(|| parse_integer(text)).transpose());
-    limit
-        .transpose()
-        .map_err(|problem| CliError::Usage(format!("{flag}: {problem}")))
+    limit.transpose().map_err(|problem| CliError::Usage(format!("{flag}: {problem}")))
 }
 
 /// Reads a list of names, or one of the words `any` and `none`.
@@ -178,9 +171,7 @@ mod tests {
             let names: Vec<String> = names.iter().map(ToString::to_string).collect();
             parse_allow_list("--users", &names)
         };
-        let names = |names: &[&str]| v1::AllowList {
-            names: names.iter().map(ToString::to_string).collect(),
-        };
+        let names = |names: &[&str]| v1::AllowList { names: names.iter().map(ToString::to_string).collect() };
         assert!(matches!(list(&[]), Ok(None)));
         assert!(matches!(list(&["any"]), Ok(Some(None))));
         assert_eq!(list(&["none"]).ok(), Some(Some(Some(names(&[])))));

@@ -59,9 +59,7 @@ pub(super) fn print_next_occurrences(
     if args.explain {
         let meaning = explain(&schedule, &args.name, &zones).map_err(CliError::usage)?;
         let explained = ScheduleExplanation::new(&schedule, &recurrence, after, meaning, times.clone());
-        output::print_data(format, &explained, |explained| {
-            format_explanation(explained, format, zone)
-        })?;
+        output::print_data(format, &explained, |explained| format_explanation(explained, format, zone))?;
     } else {
         output::print_data(format, &times, |times| format_occurrences(times, format, zone))?;
     }
@@ -98,10 +96,7 @@ fn format_explanation(explained: &ScheduleExplanation, format: Format, zone: &st
         }
         _ => "",
     };
-    let changes = explained
-        .clock_changes
-        .iter()
-        .map(|change| format!("{}\n", change.text));
+    let changes = explained.clock_changes.iter().map(|change| format!("{}\n", change.text));
     let meaning = match format {
         Format::Wide => explained.meaning.clone(),
         _ => localize_instants(&explained.meaning, zone),

@@ -75,10 +75,7 @@ mod tests {
     fn order(tasks: &str) -> Result<String, String> {
         let spec = |text: &str| {
             let (name, parents) = text.split_once(':').unwrap_or((text, ""));
-            let parent = |name: &str| TaskRef::Name {
-                namespace: "default".to_owned(),
-                name: name.to_owned(),
-            };
+            let parent = |name: &str| TaskRef::Name { namespace: "default".to_owned(), name: name.to_owned() };
             let schedule = match parents {
                 "" => Schedule::Manual,
                 parents => Schedule::After {
@@ -87,19 +84,14 @@ mod tests {
                     each: true,
                 },
             };
-            TaskSpec {
-                name: Some(name.to_owned()),
-                ..TaskSpec::new(schedule, EncodedAction::default())
-            }
+            TaskSpec { name: Some(name.to_owned()), ..TaskSpec::new(schedule, EncodedAction::default()) }
         };
         let specs: Vec<TaskSpec> = tasks.split(' ').map(spec).collect();
         let names = |places: Vec<usize>| {
             let names = places.into_iter().filter_map(|place| specs[place].name.clone());
             names.collect::<Vec<String>>().join(" ")
         };
-        sort_parents_first(&specs.iter().collect::<Vec<_>>())
-            .map(names)
-            .map_err(names)
+        sort_parents_first(&specs.iter().collect::<Vec<_>>()).map(names).map_err(names)
     }
 
     #[test]

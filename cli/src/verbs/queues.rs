@@ -16,12 +16,8 @@ pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArg
         Some(QueuesVerb::Retry { queue }) => (queue, true, "retried"),
         Some(QueuesVerb::Dismiss { queue }) => (queue, false, "dismissed"),
     };
-    let request = v1::SettleQueueRequest {
-        request: None,
-        namespace: cluster.global.namespace().to_owned(),
-        queue,
-        retry,
-    };
+    let request =
+        v1::SettleQueueRequest { request: None, namespace: cluster.global.namespace().to_owned(), queue, retry };
     let jobs = cluster.client.call(request).await?.jobs;
     if jobs == 0 {
         output::print_hint("`schedcli queues` lists the queues and their failed jobs");
@@ -30,26 +26,15 @@ pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArg
 }
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
-    let request = v1::ListQueuesRequest {
-        namespace: cluster.global.namespace.clone(),
-        ..Default::default()
-    };
+    let request = v1::ListQueuesRequest { namespace: cluster.global.namespace.clone(), ..Default::default() };
     let queues = cluster.client.list_all(request).await?;
     let queues: Vec<_> = queues.into_iter().map(QueueView::from).collect();
     cluster.print(&queues, |queues| format_queues(queues))
 }
 
 fn format_queues(queues: &[QueueView]) -> String {
-    let mut table = Table::new(&[
-        "QUEUE",
-        "NAMESPACE",
-        "SCHEDULED",
-        "WAITING",
-        "RUNNING",
-        "FAILED",
-        "OLDEST",
-        "WORKERS",
-    ]);
+    let mut table =
+        Table::new(&["QUEUE", "NAMESPACE", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "WORKERS"]);
     let age = |Instant(due)| format_duration(u64::try_from(now().millis_since(due)).unwrap_or(0));
     for queue in queues {
         table.add_row([

@@ -25,9 +25,7 @@ pub(super) async fn show_revisions(cluster: &CommandContext, args: &RevisionsArg
         return cluster.print(&document, |_| text);
     };
     let from = Document::from_spec(&find_revision(&revisions, from)?);
-    cluster.print(&FieldDifference::between(&from, &document), |list| {
-        format_differences(list)
-    })
+    cluster.print(&FieldDifference::between(&from, &document), |list| format_differences(list))
 }
 
 pub(super) async fn fetch_revisions(cluster: &CommandContext, task: &TaskRef) -> Result<Vec<v1::Revision>, CliError> {

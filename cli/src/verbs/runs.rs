@@ -27,10 +27,7 @@ const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
     let task = cluster.task_ref(&args.task);
-    let reply = cluster
-        .client
-        .trigger(&task, &args.param, args.request_id.as_deref())
-        .await?;
+    let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
     let run = reply.run;
     let handle = ChangedRunView::from(reply);
     print_run_handles(cluster, std::slice::from_ref(&handle), true)?;
@@ -60,9 +57,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
 pub(super) async fn retry(cluster: &CommandContext, args: &RunIdsArgs) -> Result<(), CliError> {
     let client = &cluster.client;
     let failed = [v1::RunState::Failed, v1::RunState::Terminated];
-    let mut args = RunIdsArgs {
-        runs: args.runs.clone(),
-    };
+    let mut args = RunIdsArgs { runs: args.runs.clone() };
     for word in &mut args.runs {
         if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
             let pending = super::newest_runs(client, &task, &[v1::RunState::Pending], 0).await?;
@@ -85,34 +80,17 @@ pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<()
         return cancel_all(cluster, &args.runs.runs, args.backfills).await;
     }
     let client = &cluster.client;
-    let alive = [
-        v1::RunState::Running,
-        v1::RunState::Assigned,
-        v1::RunState::Pending,
-        v1::RunState::Lost,
-    ];
-    change_each_run(
-        cluster,
-        &args.runs,
-        &alive,
-        |run| async move { client.cancel(run).await },
-    )
-    .await
+    let alive = [v1::RunState::Running, v1::RunState::Assigned, v1::RunState::Pending, v1::RunState::Lost];
+    change_each_run(cluster, &args.runs, &alive, |run| async move { client.cancel(run).await }).await
 }
 
 async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool) -> Result<(), CliError> {
     if let Some(run) = tasks.iter().find(|word| word.parse::<RunId>().is_ok()) {
-        return Err(CliError::Usage(format!(
-            "--all: {run} is a run; expected the id or name of a task"
-        )));
+        return Err(CliError::Usage(format!("--all: {run} is a run; expected the id or name of a task")));
     }
     let cancel = |task| {
         let task = Some(to_wire::task_ref(&task));
-        cluster.client.call(v1::CancelAllRequest {
-            request: None,
-            task,
-            backfills,
-        })
+        cluster.client.call(v1::CancelAllRequest { request: None, task, backfills })
     };
     let (replies, outcome) = call_for_each(cluster.task_refs(tasks), cancel).await;
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
@@ -128,21 +106,13 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
     let mut requests: Vec<(&str, v1::BackfillRequest)> = Vec::new();
     for task in sort_needed_first(cluster, &args.tasks).await? {
-        let request = args
-            .request
-            .to_message(task, &scope)
-            .map_err(request_field_usage_error)?;
+        let request = args.request.to_message(task, &scope).map_err(request_field_usage_error)?;
         requests.push((task, request));
     }
     let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
     // A task that would be refused keeps all from being backfilled.
     if has_several && !is_dry_run {
-        let check = |request| {
-            cluster.client.call(v1::BackfillRequest {
-                dry_run: true,
-                ..request
-            })
-        };
+        let check = |request| cluster.client.call(v1::BackfillRequest { dry_run: true, ..request });
         call_for_each(requests.iter().cloned(), check).await.1?;
     }
     let (mut runs, mut outcome) = (Vec::new(), Ok(()));
@@ -250,13 +220,8 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
         Some(worker) => child_on_worker(cluster, run, worker).await?,
         None => run,
     };
-    let mut chunks = cluster.client.logs(LogsQuery {
-        run,
-        attempt: args.attempt,
-        offset: 0,
-        tail: args.tail,
-        follow: args.follow,
-    });
+    let mut chunks =
+        cluster.client.logs(LogsQuery { run, attempt: args.attempt, offset: 0, tail: args.tail, follow: args.follow });
     let mut filter = output::is_terminal().then(TerminalFilter::default);
     let mut expected = None;
     while let Some(chunk) = chunks.next().await {
@@ -293,24 +258,16 @@ pub(super) async fn list_children(
     parent: RunId,
     worker: &str,
 ) -> Result<Vec<v1::Run>, CliError> {
-    let request = v1::ListRunsRequest {
-        parent: Some(to_wire::run_id(parent)),
-        worker: worker.to_owned(),
-        ..Default::default()
-    };
+    let request =
+        v1::ListRunsRequest { parent: Some(to_wire::run_id(parent)), worker: worker.to_owned(), ..Default::default() };
     Ok(cluster.client.list_all(request).await?)
 }
 
 async fn child_on_worker(cluster: &CommandContext, parent: RunId, worker: &str) -> Result<RunId, CliError> {
     if worker.is_empty() {
-        return Err(CliError::Usage(
-            "--worker: is empty; expected the name of a worker".to_owned(),
-        ));
+        return Err(CliError::Usage("--worker: is empty; expected the name of a worker".to_owned()));
     }
-    let child = list_children(cluster, parent, worker)
-        .await?
-        .pop()
-        .and_then(|child| child.id);
+    let child = list_children(cluster, parent, worker).await?.pop().and_then(|child| child.id);
     child.map(to_core_run_id).ok_or_else(|| {
         output::print_message(&format!("schedcli: run {parent} has no child on worker {worker:?}"));
         CliError::AlreadyReported(NOT_FOUND)
@@ -394,18 +351,12 @@ where
 }
 
 fn check_task_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
-    let finished = waited
-        .task
-        .as_ref()
-        .is_some_and(|task| task.state() == v1::TaskState::Finished);
+    let finished = waited.task.as_ref().is_some_and(|task| task.state() == v1::TaskState::Finished);
     check_wait_outcome(waited, finished)
 }
 
 fn check_run_outcome(waited: &WaitOutcome) -> Result<(), CliError> {
-    let finished = waited
-        .run
-        .as_ref()
-        .is_some_and(|run| run.state() == v1::RunState::Finished);
+    let finished = waited.run.as_ref().is_some_and(|run| run.state() == v1::RunState::Finished);
     check_wait_outcome(waited, finished)
 }
 
@@ -435,29 +386,16 @@ fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliErr
 
 pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistory) -> Result<(), CliError> {
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    let request = args
-        .request
-        .to_message(&args.task, &scope)
-        .map_err(request_field_usage_error)?;
+    let request = args.request.to_message(&args.task, &scope).map_err(request_field_usage_error)?;
     if !args.yes {
         require_terminal("delete-history deletes for good")?;
-        if !ask_yes_no(&format!(
-            "Delete history of task {} for good?",
-            output::escape_controls(&args.task)
-        ))? {
+        if !ask_yes_no(&format!("Delete history of task {} for good?", output::escape_controls(&args.task)))? {
             output::print_message("schedcli: nothing was deleted");
             return Err(CliError::AlreadyReported(REFUSED));
         }
     }
     let reply = cluster.client.call(request).await?;
-    let deleted = DeletedHistoryView {
-        runs: reply.runs,
-        ledger_lines: reply.ledger_lines,
-    };
-    cluster.print(&deleted, |deleted| {
-        format!(
-            "{} runs and {} ledger lines deleted\n",
-            deleted.runs, deleted.ledger_lines
-        )
-    })
+    let deleted = DeletedHistoryView { runs: reply.runs, ledger_lines: reply.ledger_lines };
+    cluster
+        .print(&deleted, |deleted| format!("{} runs and {} ledger lines deleted\n", deleted.runs, deleted.ledger_lines))
 }

@@ -34,21 +34,13 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
     let question = format!("Value of {}: ", output::escape_controls(&args.name));
     let value = input::read_secret(&question, SECRET_BYTES_MAX)?;
     if value.is_empty() {
-        return Err(CliError::Usage(
-            "the value is empty; to delete the secret: schedcli secret delete".to_owned(),
-        ));
+        return Err(CliError::Usage("the value is empty; to delete the secret: schedcli secret delete".to_owned()));
     }
     let (name, namespace) = (&args.name, cluster.global.namespace());
     let hosts = (!args.hosts.is_empty()).then(|| args.hosts.clone());
     let version = cluster.client.set_secret(namespace, name, value, hosts).await?;
-    let changed = ChangedSecretView {
-        name: name.clone(),
-        namespace: namespace.to_owned(),
-        version,
-    };
-    cluster.print(&changed, |changed| {
-        format!("{} has version {}\n", changed.name, changed.version)
-    })
+    let changed = ChangedSecretView { name: name.clone(), namespace: namespace.to_owned(), version };
+    cluster.print(&changed, |changed| format!("{} has version {}\n", changed.name, changed.version))
 }
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {

@@ -20,16 +20,11 @@ pub(super) async fn run_sso_command(cluster: &CommandContext, verb: &SsoVerb) ->
         SsoVerb::List => {
             let providers = cluster.client.call(v1::ListProvidersRequest {}).await?.providers;
             let providers: Vec<_> = providers.into_iter().map(ProviderView::from).collect();
-            cluster.print(&providers, |all| {
-                all.iter().map(format_provider).collect::<Vec<_>>().join("\n")
-            })
+            cluster.print(&providers, |all| all.iter().map(format_provider).collect::<Vec<_>>().join("\n"))
         }
         SsoVerb::Delete { name } => {
             let name = name.clone();
-            cluster
-                .client
-                .call(v1::DeleteProviderRequest { request: None, name })
-                .await?;
+            cluster.client.call(v1::DeleteProviderRequest { request: None, name }).await?;
             Ok(())
         }
     }
@@ -59,18 +54,12 @@ fn read_secret(file: &Path) -> Result<String, CliError> {
     let invalid = |problem: String| CliError::Usage(format!("--client-secret-file: {}: {problem}", file.display()));
     let bytes = input::read_file(file, TEXT_BYTES_MAX).map_err(invalid)?;
     let text = String::from_utf8(input::strip_trailing_newline(bytes)).ok();
-    text.filter(|text| !text.is_empty())
-        .ok_or_else(|| invalid("is empty, or not UTF-8 text".to_owned()))
+    text.filter(|text| !text.is_empty()).ok_or_else(|| invalid("is empty, or not UTF-8 text".to_owned()))
 }
 
 async fn allow(cluster: &CommandContext, args: &AllowPeople) -> Result<(), CliError> {
     let [namespaces, tasks] = read_grant(cluster, &args.grant)?;
-    let rule = v1::SignOnRule {
-        claims: claims(&args.people)?,
-        role: role_name(args.grant.role),
-        namespaces,
-        tasks,
-    };
+    let rule = v1::SignOnRule { claims: claims(&args.people)?, role: role_name(args.grant.role), namespaces, tasks };
     let mut provider = require(cluster, &args.people.provider).await?;
     provider.rules.push(rule);
     store(cluster, provider, String::new()).await
@@ -90,9 +79,7 @@ async fn disallow(cluster: &CommandContext, people: &People) -> Result<(), CliEr
 fn claims(people: &People) -> Result<BTreeMap<String, String>, CliError> {
     let claims: BTreeMap<_, _> = people.claims.iter().cloned().collect();
     if claims.len() < people.claims.len() {
-        return Err(CliError::Usage(
-            "a claim is given twice; a rule has one value for each".to_owned(),
-        ));
+        return Err(CliError::Usage("a claim is given twice; a rule has one value for each".to_owned()));
     }
     Ok(claims)
 }
@@ -114,8 +101,5 @@ async fn store(cluster: &CommandContext, provider: v1::Provider, client_secret: 
         provider: Some(provider),
         client_secret,
     };
-    cluster.print(
-        &ProviderView::from(cluster.client.call(request).await?),
-        format_provider,
-    )
+    cluster.print(&ProviderView::from(cluster.client.call(request).await?), format_provider)
 }

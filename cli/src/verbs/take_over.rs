@@ -79,18 +79,13 @@ impl Record {
         let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
         // Everyone who can open the folder could hold its lock.
         let close = |()| std::fs::set_permissions(&folder, Permissions::from_mode(0o700));
-        let lock = std::fs::create_dir_all(&folder)
-            .and_then(close)
-            .and_then(|()| File::open(&folder));
+        let lock = std::fs::create_dir_all(&folder).and_then(close).and_then(|()| File::open(&folder));
         let lock = lock.map_err(file_error(&folder))?;
         if lock.try_lock().is_err() {
             return Err(refuse("another take-over or undo runs on this machine"));
         }
         if !path.exists() {
-            let record = Self {
-                cluster,
-                ..Self::default()
-            };
+            let record = Self { cluster, ..Self::default() };
             return Ok((record, lock));
         }
         let read = std::fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Self>(&bytes)?));
@@ -130,10 +125,7 @@ impl Record {
 
 impl Handover {
     fn by_name(&self) -> TaskRef {
-        TaskRef::Name {
-            namespace: self.namespace.clone(),
-            name: self.name.clone(),
-        }
+        TaskRef::Name { namespace: self.namespace.clone(), name: self.name.clone() }
     }
 
     fn task_ref(&self) -> TaskRef {
@@ -256,9 +248,7 @@ fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Ha
             let why = "stays with cron: it tests for systemd, which usually has a timer for the same work";
             (None, command.contains("/run/systemd/system").then_some(why))
         }
-        Origin::Timer {
-            unit, service, user, ..
-        } => {
+        Origin::Timer { unit, service, user, .. } => {
             let (state, shown) = (TimerState::read(unit)?, machine::user_of_service(service)?);
             let has_other_user = user.as_ref().zip(shown).is_some_and(|(read, shown)| *read != shown);
             let why = match state.is_active {
@@ -355,11 +345,7 @@ async fn check_handover(
     let (submission, _) = job.compile()?;
     let required = required_labels(&submission.spec);
     let is_suitable = |worker: &&v1::Worker| {
-        let labels: Vec<String> = worker
-            .labels
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .collect();
+        let labels: Vec<String> = worker.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
         serves_queue(&worker.queues.iter().cloned().collect(), None)
             && required.iter().all(|wanted| labels.iter().any(|label| label == wanted))
     };
@@ -368,9 +354,7 @@ async fn check_handover(
     };
     let (suitable, labels) = (workers.iter().filter(is_suitable), required.join(" "));
     if !suitable.clone().any(takes_runs) {
-        return Err(CliError::Failed(format!(
-            "no worker with {labels} takes runs now; see `schedcli workers`"
-        )));
+        return Err(CliError::Failed(format!("no worker with {labels} takes runs now; see `schedcli workers`")));
     }
     // Machines in different domains can have the same short name.
     let names = BTreeSet::from_iter(suitable.map(|worker| worker.name.as_str()));
@@ -380,10 +364,7 @@ async fn check_handover(
             Vec::from_iter(names).join(", ")
         )));
     }
-    let request = v1::ApplyRequest {
-        dry_run: true,
-        ..submission.to_apply_request()
-    };
+    let request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
     if cluster.client.call(request).await?.result() != v1::ApplyResult::Created {
         let why = "its task exists, and its original runs too; remove one of them";
         return Err(CliError::Failed(why.to_owned()));
@@ -491,15 +472,7 @@ async fn try_to_move_job(
     match move_job(cluster, record, job.clone()).await {
         Err(error) if job.fails_alone(&error) => {
             let task = find_task(cluster, &job.by_name()).await?;
-            return_job(
-                cluster,
-                &Handover {
-                    id: task.as_ref().map(|task| task.id),
-                    ..job.clone()
-                },
-                task,
-            )
-            .await?;
+            return_job(cluster, &Handover { id: task.as_ref().map(|task| task.id), ..job.clone() }, task).await?;
             record.remove(&job)?;
             job.report_staying(&error);
             Ok(None)
@@ -586,11 +559,9 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
             return Err(CliError::About(job.name.clone(), Box::new(error)));
         }
     }
-    let returned = return_jobs(cluster, &mut record, &BTreeSet::new())
-        .await
-        .inspect_err(|_| {
-            output::print_message("schedcli: the undo is incomplete; repeat it");
-        })?;
+    let returned = return_jobs(cluster, &mut record, &BTreeSet::new()).await.inspect_err(|_| {
+        output::print_message("schedcli: the undo is incomplete; repeat it");
+    })?;
     cluster.print(&returned, |returned| view::format_apply_results(returned))
 }
 
@@ -630,10 +601,7 @@ async fn return_job(
 ) -> Result<Option<v1::Task>, CliError> {
     let (_, recurrence) = job.compile()?;
     machine::wait_for_quiet_time(&job.origin).await;
-    if task
-        .as_ref()
-        .is_some_and(|task| task.state() != v1::TaskState::Terminated)
-    {
+    if task.as_ref().is_some_and(|task| task.state() != v1::TaskState::Terminated) {
         cluster.client.dequeue(&job.task_ref(), false).await?;
         task = find_task(cluster, &job.task_ref()).await?;
     }
@@ -668,10 +636,7 @@ async fn has_started(cluster: &CommandContext, run: &v1::Run) -> Result<bool, Cl
     if run.children.is_none() {
         return Ok(run.attempts_count > 0);
     }
-    let request = v1::ListRunsRequest {
-        parent: run.id,
-        ..Default::default()
-    };
+    let request = v1::ListRunsRequest { parent: run.id, ..Default::default() };
     let children = cluster.client.list_all(request).await?;
     Ok(children.iter().any(|child| child.attempts_count > 0))
 }

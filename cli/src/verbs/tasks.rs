@@ -59,10 +59,7 @@ async fn fetch_detailed_handles(
 ) -> Vec<ChangedTaskView> {
     let mut handles = Vec::with_capacity(replies.len());
     for reply in replies {
-        handles.push(ChangedTaskView {
-            paused,
-            ..fetch_detailed_handle(cluster, reply).await
-        });
+        handles.push(ChangedTaskView { paused, ..fetch_detailed_handle(cluster, reply).await });
     }
     handles
 }
@@ -112,25 +109,16 @@ pub(super) async fn warn_about_live_runs(cluster: &CommandContext, tasks: &[u64]
 
 pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Result<(), CliError> {
     let in_zone = |tz: Option<&str>| {
-        args.request
-            .to_message(&args.task, &cluster.request_scope(tz)?)
-            .map_err(request_field_usage_error)
+        args.request.to_message(&args.task, &cluster.request_scope(tz)?).map_err(request_field_usage_error)
     };
     // A text that is not a time in any zone is refused before the cluster is asked for the task's zone.
     let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
     if args.request.at.is_some() && args.tz.is_none() {
         let task = cluster.client.task(&cluster.task_ref(&args.task)).await?.task;
-        to = in_zone(
-            task.as_ref()
-                .and_then(decode_task_spec)
-                .as_ref()
-                .and_then(|spec| spec.time_zone()),
-        )?;
+        to = in_zone(task.as_ref().and_then(decode_task_spec).as_ref().and_then(|spec| spec.time_zone()))?;
     }
     let handle = fetch_detailed_handle(cluster, cluster.client.call(to).await?).await;
-    cluster.print(&handle, |handle| {
-        view::format_task_handles(std::slice::from_ref(handle))
-    })
+    cluster.print(&handle, |handle| view::format_task_handles(std::slice::from_ref(handle)))
 }
 
 /// Returns the named tasks, or else the ids of the active tasks with the labels that are, or are not, `paused`.
@@ -152,12 +140,7 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
     let tasks = select_tasks(cluster, &args.tasks, false).await?;
     let mut requests = Vec::new();
     for task in &tasks {
-        requests.push((
-            task.as_str(),
-            args.request
-                .to_message(task, &scope)
-                .map_err(request_field_usage_error)?,
-        ));
+        requests.push((task.as_str(), args.request.to_message(task, &scope).map_err(request_field_usage_error)?));
     }
     let (replies, outcome) = call_for_each(requests.into_iter(), |request| cluster.client.call(request)).await;
     print_task_handles(cluster, &fetch_detailed_handles(cluster, replies, true).await)?;
@@ -220,12 +203,7 @@ fn matches_state_filter(task: &v1::Task, word: TaskStateArg) -> bool {
 }
 
 pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Result<(), CliError> {
-    let mut states: Vec<TaskState> = args
-        .state
-        .iter()
-        .flat_map(|word| to_task_states(*word))
-        .copied()
-        .collect();
+    let mut states: Vec<TaskState> = args.state.iter().flat_map(|word| to_task_states(*word)).copied().collect();
     states.sort_unstable();
     states.dedup();
     // Paused tasks have a list of their own.
@@ -234,23 +212,15 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
         _ => v1::TaskOrder::Unspecified,
     };
     let request = v1::ListTasksRequest {
-        states: states
-            .into_iter()
-            .map(|state| to_wire::task_state(state).into())
-            .collect(),
+        states: states.into_iter().map(|state| to_wire::task_state(state).into()).collect(),
         order: order.into(),
-        ..args
-            .request
-            .to_message(&cluster.request_scope(None)?)
-            .map_err(request_field_usage_error)?
+        ..args.request.to_message(&cluster.request_scope(None)?).map_err(request_field_usage_error)?
     };
     let is_wanted =
         |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
     let tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
     let tasks: Vec<_> = tasks.into_iter().map(TaskView::new).collect();
-    cluster.print(&tasks, |tasks| {
-        view::format_task_table(tasks, cluster.global.output == Format::Wide)
-    })
+    cluster.print(&tasks, |tasks| view::format_task_table(tasks, cluster.global.output == Format::Wide))
 }
 
 /// Returns the zone of a task's times; nothing means UTC.
@@ -287,10 +257,7 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
 pub(super) async fn show_ledger(cluster: &CommandContext, args: &LedgerArgs) -> Result<(), CliError> {
     let (client, task) = (&cluster.client, cluster.task_ref(&args.task));
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
-    let request = args
-        .request
-        .to_message(&args.task, &scope)
-        .map_err(request_field_usage_error)?;
+    let request = args.request.to_message(&args.task, &scope).map_err(request_field_usage_error)?;
     let reply = client.task(&task).await?;
     let zone = (cluster.global.output != Format::Wide).then(|| task_time_zone(&reply));
     let before = request.before_unix_ms;

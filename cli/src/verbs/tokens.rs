@@ -29,10 +29,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     let request = build_create_request(cluster, args)?;
     let client = &cluster.client;
     // First, so that no token is created and then not shown.
-    let (trust, nodes) = (
-        client.call(v1::GetTrustRequest {}).await?,
-        client.confirmed_status().await?.nodes,
-    );
+    let (trust, nodes) = (client.call(v1::GetTrustRequest {}).await?, client.confirmed_status().await?.nodes);
     let mut token = client.create_token(request).await?;
     // While some nodes lack the newest key, only the fingerprint that this client knows fits all of them.
     if trust.waiting_for.is_empty()
@@ -48,9 +45,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
         command: setup_command(cluster, args, &nodes, &text),
         token: text,
     };
-    cluster.print(&created, |created| {
-        format!("{}\n", created.command.as_ref().unwrap_or(&created.token))
-    })?;
+    cluster.print(&created, |created| format!("{}\n", created.command.as_ref().unwrap_or(&created.token)))?;
     if cluster.global.output.is_human_readable() {
         output::print_message(match (args.grant.role, args.program) {
             (RoleArg::Worker, _) => "the token is not shown again; it works for all replicas of the worker",
@@ -74,19 +69,13 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
 
 /// Returns the name of a role.
 pub(super) fn role_name(role: RoleArg) -> String {
-    role.to_possible_value()
-        .map(|word| word.get_name().to_owned())
-        .unwrap_or_default()
+    role.to_possible_value().map(|word| word.get_name().to_owned()).unwrap_or_default()
 }
 
 /// Reads the flags, checking all of them before anything is sent.
 fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
     validate_names("name", std::slice::from_ref(&args.name))?;
-    for (flag, list) in [
-        ("--queues", &args.queues),
-        ("--labels", &args.labels),
-        ("--workers", &args.workers),
-    ] {
+    for (flag, list) in [("--queues", &args.queues), ("--labels", &args.labels), ("--workers", &args.workers)] {
         validate_names(flag, list)?;
     }
     let default = match args.grant.role {
@@ -111,11 +100,7 @@ fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<
         queues: to_allow_list(&args.queues),
         labels: to_allow_list(&args.labels),
         uses: (!is_direct).then_some(1),
-        lifetime_ms: if is_exchanged {
-            Some(ONE_TIME_TOKEN_LIFETIME_MS)
-        } else {
-            lifetime
-        },
+        lifetime_ms: if is_exchanged { Some(ONE_TIME_TOKEN_LIFETIME_MS) } else { lifetime },
         personal_lifetime_ms: lifetime.filter(|_| is_exchanged),
         calls_per_second_max: args.rate.map(NonZeroU32::get),
         ..v1::CreateTokenRequest::default()
@@ -166,30 +151,18 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
     match args.grant.role {
         RoleArg::Node => {
             let peers = list(|node| &node.peer_address);
-            Some(format!(
-                "SCHED_TOKEN={token} schednode run --data-dir {name} --join {peers}"
-            ))
+            Some(format!("SCHED_TOKEN={token} schednode run --data-dir {name} --join {peers}"))
         }
         RoleArg::App => None,
-        RoleArg::Worker if !args.queues.is_empty() => Some(format!(
-            "{stored} && SCHED_TOKEN_FILE={file} SCHED_ENDPOINT={clients} ./your-worker"
-        )),
+        RoleArg::Worker if !args.queues.is_empty() => {
+            Some(format!("{stored} && SCHED_TOKEN_FILE={file} SCHED_ENDPOINT={clients} ./your-worker"))
+        }
         RoleArg::Worker => {
-            let own_name = args
-                .workers
-                .first()
-                .map(|prefix| format!(" --name {}$(hostname)", shell_quote(prefix)));
-            let labels: Vec<String> = args
-                .labels
-                .iter()
-                .filter(|label| label.contains('='))
-                .cloned()
-                .collect();
+            let own_name = args.workers.first().map(|prefix| format!(" --name {}$(hostname)", shell_quote(prefix)));
+            let labels: Vec<String> = args.labels.iter().filter(|label| label.contains('=')).cloned().collect();
             let labels = (!labels.is_empty()).then(|| format!(" --labels {}", shell_quote(&labels.join(","))));
             let more = own_name.unwrap_or_default() + &labels.unwrap_or_default();
-            Some(format!(
-                "echo {token} | sudo schedworker setup --read-token --join {clients}{more}"
-            ))
+            Some(format!("echo {token} | sudo schedworker setup --read-token --join {clients}{more}"))
         }
         _ if args.program => None,
         _ => Some(format!("echo {token} | schedcli login {clients}")),
@@ -225,9 +198,7 @@ async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliE
         };
         ids.extend(tokens.iter().filter(is_meant).map(|token| token.id));
         if ids.is_empty() {
-            return Err(CliError::Usage(format!(
-                "--name: no token has the name {name:?}; see `schedcli token list`"
-            )));
+            return Err(CliError::Usage(format!("--name: no token has the name {name:?}; see `schedcli token list`")));
         }
     }
     let client = &cluster.client;

@@ -19,11 +19,7 @@ pub(super) async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateCl
         return Err(CliError::AlreadyReported(REFUSED));
     }
     let old = cluster.credentials.token().map_err(ClientError::from)?.cluster;
-    let request = v1::RotateKeyRequest {
-        request: None,
-        now: args.now,
-        revoke_tokens: args.revoke_tokens,
-    };
+    let request = v1::RotateKeyRequest { request: None, now: args.now, revoke_tokens: args.revoke_tokens };
     let reply = cluster.client.call(request).await?;
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
     let tokens = reply.valid_tokens.clone();
@@ -62,10 +58,7 @@ fn confirm_rotation() -> Result<bool, CliError> {
 /// Gives the user's own contexts the new fingerprint.
 fn update_context_fingerprints(old: Fingerprint, new: Fingerprint) -> Result<(), CliError> {
     contexts::update(&contexts::contexts_path()?, |contexts| {
-        let of_cluster = contexts
-            .contexts
-            .values_mut()
-            .filter(|context| context.token.cluster == old);
+        let of_cluster = contexts.contexts.values_mut().filter(|context| context.token.cluster == old);
         of_cluster.for_each(|context| context.token.cluster = new);
     })
 }

@@ -34,13 +34,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// First part of the path that works once.
 const LOGIN_LINK_PREFIX: &str = "/enter/";
 /// Headers of the browser that pages need.
-const FORWARDED_HEADERS: [header::HeaderName; 5] = [
-    header::ACCEPT,
-    header::ACCEPT_ENCODING,
-    header::ACCEPT_LANGUAGE,
-    header::CONTENT_TYPE,
-    header::COOKIE,
-];
+const FORWARDED_HEADERS: [header::HeaderName; 5] =
+    [header::ACCEPT, header::ACCEPT_ENCODING, header::ACCEPT_LANGUAGE, header::CONTENT_TYPE, header::COOKIE];
 /// Headers that belong to one connection.
 const HOP_BY_HOP_HEADERS: [header::HeaderName; 3] =
     [header::CONNECTION, header::TRANSFER_ENCODING, header::CONTENT_LENGTH];
@@ -96,9 +91,7 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
                 async move { Ok::<_, Infallible>(proxy.handle_request(request).await) }
             });
             // The browser has closed the connection, or speaks no HTTP.
-            let _ = auto::Builder::new(TokioExecutor::new())
-                .serve_connection(TokioIo::new(stream), service)
-                .await;
+            let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
         });
     }
 }
@@ -107,11 +100,7 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
 fn open_browser(link: &str) -> bool {
     let opener = if cfg!(target_os = "macos") { "open" } else { "xdg-open" };
     let mut command = Command::new(opener);
-    let quiet = command
-        .arg(link)
-        .stdin(Stdio::null())
-        .stdout(Stdio::null())
-        .stderr(Stdio::null());
+    let quiet = command.arg(link).stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
     quiet.spawn().is_ok()
 }
 
@@ -182,10 +171,7 @@ impl Proxy {
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
         let Some(host) = value("host").filter(|host| own.iter().any(|own| own == host)) else {
-            return Err((
-                StatusCode::MISDIRECTED_REQUEST,
-                "This is the dashboard of one user of this machine.",
-            ));
+            return Err((StatusCode::MISDIRECTED_REQUEST, "This is the dashboard of one user of this machine."));
         };
         let is_foreign = value("origin").is_some_and(|origin| origin != format!("http://{host}"))
             || value("sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site));
@@ -201,10 +187,7 @@ impl Proxy {
     /// Gives the browser its cookie, once.
     fn redeem_login_link(&self, code: &str) -> Response<Body> {
         if !constant_time_eq(code, &self.code) || self.is_used.swap(true, Ordering::AcqRel) {
-            return text_response(
-                StatusCode::FORBIDDEN,
-                "This link was used already. Run `schedcli ui` again.",
-            );
+            return text_response(StatusCode::FORBIDDEN, "This link was used already. Run `schedcli ui` again.");
         }
         let mut response = text_response(StatusCode::SEE_OTHER, "The dashboard is at /ui/now.");
         let headers = response.headers_mut();
@@ -218,22 +201,15 @@ impl Proxy {
 
     fn has_valid_cookie(&self, headers: &HeaderMap) -> bool {
         let name = self.cookie_name();
-        let values = headers
-            .get_all(header::COOKIE)
-            .into_iter()
-            .filter_map(|value| value.to_str().ok());
-        let mut pairs = values
-            .flat_map(|value| value.split(';'))
-            .filter_map(|pair| pair.trim().split_once('='));
+        let values = headers.get_all(header::COOKIE).into_iter().filter_map(|value| value.to_str().ok());
+        let mut pairs = values.flat_map(|value| value.split(';')).filter_map(|pair| pair.trim().split_once('='));
         pairs.any(|(known, value)| known == name && constant_time_eq(value, &self.secret))
     }
 
     async fn forward(&self, request: Request<Incoming>) -> Result<Response<Body>, String> {
         let (parts, body) = request.into_parts();
         let body = Limited::new(body, BODY_BYTES_MAX).collect().await;
-        let body = body
-            .map_err(|error| format!("The form did not arrive: {error}"))?
-            .to_bytes();
+        let body = body.map_err(|error| format!("The form did not arrive: {error}"))?.to_bytes();
         let mut request = Request::new(body);
         *request.method_mut() = parts.method;
         *request.uri_mut() = parts.uri;
@@ -242,11 +218,8 @@ impl Proxy {
                 request.headers_mut().append(name.clone(), value.clone());
             }
         }
-        let response = self
-            .client
-            .forward(&request)
-            .await
-            .map_err(|error| self.report_problem_once(&error.to_string()))?;
+        let response =
+            self.client.forward(&request).await.map_err(|error| self.report_problem_once(&error.to_string()))?;
         self.report_problem_once("");
         let mut response = response.map(|body| body.map_err(Into::into).boxed_unsync());
         for name in HOP_BY_HOP_HEADERS {
@@ -276,9 +249,7 @@ mod tests {
     fn proxy() -> Proxy {
         let token = "sched_xj4bnp4pahh6uqkbidpf3lrcem_7_vov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvov2xk5lvovq";
         let token: sched_trust::Token = token.parse().expect("a token");
-        let client = Client::builder()
-            .endpoints(["127.0.0.1:1"])
-            .credentials(sched_trust::Credentials::from(token));
+        let client = Client::builder().endpoints(["127.0.0.1:1"]).credentials(sched_trust::Credentials::from(token));
         Proxy {
             client: client.build().expect("a client"),
             port: 5000,
@@ -316,11 +287,7 @@ mod tests {
             (Method::GET, &[host, other], 403),
         ] {
             let judged = proxy.check_host_and_origin(&method, &headers(pairs));
-            assert_eq!(
-                judged.err().map_or(200, |(status, _)| status.as_u16()),
-                status,
-                "{method} {pairs:?}"
-            );
+            assert_eq!(judged.err().map_or(200, |(status, _)| status.as_u16()), status, "{method} {pairs:?}");
         }
     }
 

@@ -28,10 +28,7 @@ pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> R
         && draft.path().metadata().is_ok_and(|file| file.len() > 0)
         && let Ok((_, path)) = draft.keep()
     {
-        output::print_message(&format!(
-            "schedcli: your text is kept in {}, for `enqueue -f`",
-            path.display()
-        ));
+        output::print_message(&format!("schedcli: your text is kept in {}, for `enqueue -f`", path.display()));
     }
     outcome
 }
@@ -44,12 +41,7 @@ fn edit(spec: &TaskSpec, draft: &Path, context: &Context<'_>) -> Result<Task, Bo
     }
     std::fs::write(draft, yaml::to_string(&document)?)?;
     let script = r#"${VISUAL:-${EDITOR:-vi}} "$1""#;
-    if !Command::new("sh")
-        .args(["-c", script, "sh"])
-        .arg(draft)
-        .status()?
-        .success()
-    {
+    if !Command::new("sh").args(["-c", script, "sh"]).arg(draft).status()?.success() {
         return Err("the editor has failed; nothing was changed".into());
     }
     match &sched_document::read("the text", &std::fs::read_to_string(draft)?)?[..] {
@@ -81,12 +73,7 @@ async fn read_change_write(
             None => stored,
         };
         let changed = if args.to_revision.is_some() && args.unset.is_empty() && !given.has_definition_fields() {
-            Task {
-                spec: base,
-                late_ok: given.has(name::LATE_OK),
-                request_id: None,
-                starts_when_accepted: false,
-            }
+            Task { spec: base, late_ok: given.has(name::LATE_OK), request_id: None, starts_when_accepted: false }
         } else {
             let context = document_context(&zones, &folder, &base.namespace);
             match draft {
@@ -110,9 +97,7 @@ async fn read_change_write(
                 tasks::warn_about_dependents(&reply, "now get its result under the new name");
                 let handle = tasks::fetch_detailed_handle(cluster, reply).await;
                 warnings::print_from_node(cluster, [&handle]);
-                return cluster.print(&handle, |handle| {
-                    view::format_task_handles(std::slice::from_ref(handle))
-                });
+                return cluster.print(&handle, |handle| view::format_task_handles(std::slice::from_ref(handle)));
             }
         }
     }

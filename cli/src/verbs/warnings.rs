@@ -86,11 +86,9 @@ fn check_skipped_months<'a>(specs: impl Iterator<Item = &'a TaskSpec>) -> Vec<St
     let line = |(warning, names): (String, Vec<&str>)| match names.len() {
         0 => warning,
         1..=NAMES_PER_WARNING_MAX => format!("{}: {warning}", names.join(", ")),
-        all => format!(
-            "{} and {} more: {warning}",
-            names[..NAMES_PER_WARNING_MAX].join(", "),
-            all - NAMES_PER_WARNING_MAX
-        ),
+        all => {
+            format!("{} and {} more: {warning}", names[..NAMES_PER_WARNING_MAX].join(", "), all - NAMES_PER_WARNING_MAX)
+        }
     };
     skipping.into_iter().map(line).collect()
 }
@@ -124,10 +122,7 @@ struct WorkerRequirements {
 impl WorkerRequirements {
     fn from_spec(spec: &TaskSpec) -> Self {
         let required = spec.policy.pairs().filter(|(name, _)| *name == "require");
-        Self {
-            queue: spec.action.queue.clone(),
-            labels: required.map(|(_, label)| label.to_owned()).collect(),
-        }
+        Self { queue: spec.action.queue.clone(), labels: required.map(|(_, label)| label.to_owned()).collect() }
     }
 
     fn are_met_by(&self, worker: &v1::Worker) -> bool {
@@ -182,11 +177,7 @@ pub(super) async fn check_missing_workers<'a>(
         return Vec::new();
     }
     let is_unmet = |needs: &&WorkerRequirements| !reply.workers.iter().any(|worker| needs.are_met_by(worker));
-    needs
-        .iter()
-        .filter(is_unmet)
-        .map(WorkerRequirements::unmet_message)
-        .collect()
+    needs.iter().filter(is_unmet).map(WorkerRequirements::unmet_message).collect()
 }
 
 /// Checks the tasks of a file that were just accepted. If a calendar closes a task's next run, adds the time at which it does run.
@@ -195,9 +186,8 @@ pub(super) async fn check_file_tasks(
     accepted: &mut [(&Submission, AppliedTaskView)],
 ) -> Vec<String> {
     let has_more = |spec: &TaskSpec| !spec.bounds.calendars.is_empty() || spec.policy.get("needs").is_some();
-    let with_calendars = accepted
-        .iter_mut()
-        .filter(|(submission, applied)| applied.result != "unchanged" && has_more(&submission.spec));
+    let with_calendars =
+        accepted.iter_mut().filter(|(submission, applied)| applied.result != "unchanged" && has_more(&submission.spec));
     for (_, applied) in with_calendars.take(CALENDAR_LOOKUPS_MAX) {
         if let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(applied.task.id))).await
             && let Some(task) = reply.task

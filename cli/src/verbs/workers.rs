@@ -26,10 +26,7 @@ pub(super) async fn run_workers_command(cluster: &CommandContext, args: &Workers
             print_drain_state(cluster, worker, false)
         }
         Some(WorkersVerb::Forget { worker }) => {
-            let request = v1::ForgetWorkerRequest {
-                request: None,
-                worker: worker.clone(),
-            };
+            let request = v1::ForgetWorkerRequest { request: None, worker: worker.clone() };
             cluster.client.call(request).await?;
             let worker = worker.clone();
             cluster.print(&ForgottenWorkerView { worker }, |now| {
@@ -51,10 +48,7 @@ async fn wait_until_drained(cluster: &CommandContext, name: &str) -> Result<(), 
         }
         if std::mem::replace(&mut told, running) != running && cluster.global.output.is_human_readable() {
             let runs = if running == 1 { "run" } else { "runs" };
-            output::print_message(&format!(
-                "waiting for {running} {runs} of {}",
-                output::escape_controls(name)
-            ));
+            output::print_message(&format!("waiting for {running} {runs} of {}", output::escape_controls(name)));
         }
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }

@@ -42,17 +42,8 @@ fn format_allow_list(names: Option<&Vec<String>>) -> String {
 
 /// Lists tokens.
 pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
-    let mut table = Table::new(&[
-        "ID",
-        "NAME",
-        "ROLE",
-        "NAMESPACES",
-        "EXPIRES",
-        "USES LEFT",
-        "LAST USED",
-        "CREATED BY",
-        "LIMITS",
-    ]);
+    let mut table =
+        Table::new(&["ID", "NAME", "ROLE", "NAMESPACES", "EXPIRES", "USES LEFT", "LAST USED", "CREATED BY", "LIMITS"]);
     for token in tokens {
         let lists = [
             ("tasks", &token.tasks),
@@ -61,9 +52,8 @@ pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
             ("labels", &token.labels),
         ];
         let lists = lists.into_iter().filter(|(_, names)| names.is_some());
-        let mut limits: Vec<String> = lists
-            .map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref())))
-            .collect();
+        let mut limits: Vec<String> =
+            lists.map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref()))).collect();
         limits.extend(token.more_roles.iter().map(|role| format!("also {role}")));
         limits.extend(token.calls_per_second_max.map(|calls| format!("{calls} calls/s")));
         table.add_row([
@@ -98,11 +88,7 @@ pub(crate) fn format_provider(provider: &ProviderView) -> String {
     }
     let mut table = Table::new(&["CLAIMS", "ROLE", "NAMESPACES", "TASKS"]);
     for rule in &provider.rules {
-        let claims: Vec<_> = rule
-            .claims
-            .iter()
-            .map(|(name, value)| format!("{name}={value}"))
-            .collect();
+        let claims: Vec<_> = rule.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
         table.add_row([
             claims.join(" "),
             rule.role.clone(),
@@ -189,13 +175,7 @@ fn audit_cells(line: &AuditLineView) -> [String; 5] {
         1 => " REFUSED once".to_owned(),
         times => format!(" REFUSED {times} times"),
     };
-    [
-        line.at.to_string(),
-        who,
-        or_dash(Some(&line.address)),
-        format!("{}{refused}", line.call),
-        line.objects.join(", "),
-    ]
+    [line.at.to_string(), who, or_dash(Some(&line.address)), format!("{}{refused}", line.call), line.objects.join(", ")]
 }
 
 /// Lists lines of the audit log.

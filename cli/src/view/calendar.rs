@@ -34,10 +34,7 @@ pub(crate) fn format_calendar_details(view: &CalendarView) -> String {
         ("open", of_source(|source| source.open.join(", "))),
         ("read", at(|source| source.read_at)),
         ("next read", at(|source| source.next_at)),
-        (
-            "problem",
-            of_source(|source| source.problem.clone().unwrap_or_default()),
-        ),
+        ("problem", of_source(|source| source.problem.clone().unwrap_or_default())),
         ("used by", Some(users.join(" "))),
     ]);
     if view.days.is_empty() && view.intervals.is_empty() {
@@ -58,16 +55,7 @@ pub(crate) fn format_calendar_details(view: &CalendarView) -> String {
 
 /// Lists calendars.
 pub(crate) fn format_calendar_table(calendars: &[CalendarSummary]) -> String {
-    let mut table = Table::new(&[
-        "NAME",
-        "GENERATION",
-        "DAYS",
-        "INTERVALS",
-        "TZ",
-        "CHANGED",
-        "SOURCE",
-        "DESCRIPTION",
-    ]);
+    let mut table = Table::new(&["NAME", "GENERATION", "DAYS", "INTERVALS", "TZ", "CHANGED", "SOURCE", "DESCRIPTION"]);
     for calendar in calendars {
         table.add_row([
             calendar.name.clone(),

@@ -26,10 +26,8 @@ fn format_lateness(buckets: &[LatenessView]) -> Option<String> {
 
 /// Formats counts, such as `2 ready, 1 running`; `None` if they are hidden from the caller.
 fn format_counts(counts: &[(Option<u64>, &str)]) -> Option<String> {
-    let counts: Option<Vec<String>> = counts
-        .iter()
-        .map(|(number, what)| number.map(|number| format!("{number} {what}")))
-        .collect();
+    let counts: Option<Vec<String>> =
+        counts.iter().map(|(number, what)| number.map(|number| format!("{number} {what}"))).collect();
     counts.map(|counts| counts.join(", "))
 }
 
@@ -59,15 +57,9 @@ pub(crate) fn format_cluster_status(status: &StatusView) -> String {
             Some(namespace) => ("PROBLEM", Some(format!("{text} ({id} in {namespace})"))),
         });
     }
-    rows.push((
-        "PROBLEM",
-        (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted)),
-    ));
+    rows.push(("PROBLEM", (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted))));
     rows.extend([
-        (
-            "tasks",
-            format_counts(&[(status.spooled, "spooled"), (status.waiting, "waiting")]),
-        ),
+        ("tasks", format_counts(&[(status.spooled, "spooled"), (status.waiting, "waiting")])),
         (
             "runs",
             format_counts(&[
@@ -79,21 +71,13 @@ pub(crate) fn format_cluster_status(status: &StatusView) -> String {
                 (status.lost, "lost"),
             ]),
         ),
-        (
-            "occurrences",
-            format_counts(&[(status.missed, "missed"), (status.skipped, "skipped")]),
-        ),
+        ("occurrences", format_counts(&[(status.missed, "missed"), (status.skipped, "skipped")])),
         ("lateness", status.lateness.as_deref().and_then(format_lateness)),
         ("workers", Some(format!("{}, {} slots", status.workers, status.slots))),
         ("time", Some(status.now.to_string())),
         (
             "answered by",
-            Some(format!(
-                "node {}, version {}, zone data {}",
-                name_of(&status.node),
-                status.version,
-                status.zone_data
-            )),
+            Some(format!("node {}, version {}, zone data {}", name_of(&status.node), status.version, status.zone_data)),
         ),
     ]);
     let mut text = format_key_values(&rows);
@@ -104,16 +88,7 @@ pub(crate) fn format_cluster_status(status: &StatusView) -> String {
 
 /// Lists nodes.
 pub(crate) fn format_node_table(nodes: &[NodeView]) -> String {
-    let mut table = Table::new(&[
-        "NAME",
-        "NODE",
-        "ROLE",
-        "CLIENTS AT",
-        "PEERS AT",
-        "REACHABLE",
-        "LAG",
-        "ZONE DATA",
-    ]);
+    let mut table = Table::new(&["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"]);
     for node in nodes {
         table.add_row([
             or_dash(Some(&node.name)),
@@ -138,24 +113,14 @@ pub(crate) fn format_spool_table(ops: &[SpoolView]) -> String {
     let mut table = Table::new(&["SEQ", "OPERATION", "TASK", "NAME", "ACCEPTED"]);
     for op in ops {
         let (seq, task) = (op.seq.to_string(), op.task.to_string());
-        table.add_row([
-            seq,
-            op.kind.clone(),
-            task,
-            or_dash(op.name.as_deref()),
-            op.accepted_at.to_string(),
-        ]);
+        table.add_row([seq, op.kind.clone(), task, or_dash(op.name.as_deref()), op.accepted_at.to_string()]);
     }
     table.render()
 }
 
 /// Shows the findings of a check.
 pub(crate) fn format_check_result(check: &ClusterCheckView) -> String {
-    let incomplete = if check.complete {
-        ""
-    } else {
-        "; a bound was met, not everything was looked at"
-    };
+    let incomplete = if check.complete { "" } else { "; a bound was met, not everything was looked at" };
     let mut text = format_key_values(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
     if check.findings.is_empty() {
         text.push_str("nothing wrong found\n");
@@ -164,10 +129,7 @@ pub(crate) fn format_check_result(check: &ClusterCheckView) -> String {
     for finding in &check.findings {
         let severity = finding.severity.to_uppercase();
         text.push('\n');
-        text.push_str(&format_key_values(&[(
-            severity.as_str(),
-            Some(format!("{}: {}", finding.area, finding.text)),
-        )]));
+        text.push_str(&format_key_values(&[(severity.as_str(), Some(format!("{}: {}", finding.area, finding.text)))]));
         text.push_str(&format_key_values(&[("  do", Some(finding.advice.clone()))]));
     }
     text

@@ -7,16 +7,7 @@ use sched_document::view::{Instant, OccurrenceView};
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
     let clock =
         |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone));
-    let mut table = Table::new(&[
-        "SCHEDULED",
-        "LAST",
-        "COUNT",
-        "FACT",
-        "LATE MS",
-        "RUN",
-        "STATE",
-        "REASON",
-    ]);
+    let mut table = Table::new(&["SCHEDULED", "LAST", "COUNT", "FACT", "LATE MS", "RUN", "STATE", "REASON"]);
     for one in list {
         table.add_row([
             clock(one.scheduled_at),

@@ -26,9 +26,7 @@ fn format_run_duration(run: &RunView) -> Option<String> {
 
 /// Returns the reason for its state, or its progress while it runs.
 fn reason_or_progress(run: &RunView) -> String {
-    run.progress
-        .as_ref()
-        .map_or_else(|| run.reason.clone(), format_progress)
+    run.progress.as_ref().map_or_else(|| run.reason.clone(), format_progress)
 }
 
 /// In one line: `40 % resizing`.
@@ -73,18 +71,7 @@ pub(crate) fn format_run_table(runs: &[RunView], is_of_one_task: bool) -> String
 
 /// Lists runs with more columns, and instants in UTC.
 pub(crate) fn format_wide_run_table(runs: &[RunView]) -> String {
-    let header = [
-        "RUN",
-        "STATE",
-        "SCHEDULED",
-        "STARTED",
-        "ENDED",
-        "LATE MS",
-        "WORKER",
-        "ATTEMPTS",
-        "EXIT",
-        "REASON",
-    ];
+    let header = ["RUN", "STATE", "SCHEDULED", "STARTED", "ENDED", "LATE MS", "WORKER", "ATTEMPTS", "EXIT", "REASON"];
     let mut table = Table::new(&header);
     for run in runs {
         table.add_row([
@@ -141,10 +128,7 @@ pub(crate) fn run_details(details: &RunDetails, children: &[RunView]) -> String 
         ("reason", Some(time::localize_instants(&run.reason, &run.time_zone))),
         ("parameters", Some(params.join(", "))),
         ("workers lost", (run.losses > 0).then(|| run.losses.to_string())),
-        (
-            "stale reports",
-            (run.stale_reports > 0).then(|| run.stale_reports.to_string()),
-        ),
+        ("stale reports", (run.stale_reports > 0).then(|| run.stale_reports.to_string())),
     ]);
     if !children.is_empty() {
         let mut table = Table::new(&["WORKER", "RUN", "STATE", "FOR", "REASON"]);

@@ -21,11 +21,7 @@ pub(crate) fn format_in_zone(at: Timestamp, zone: &str) -> String {
     let Some(zoned) = to_zoned(at, zone) else {
         return at.to_string();
     };
-    let format = if zoned.second() == 0 {
-        "%a %Y-%m-%d %H:%M %Z"
-    } else {
-        "%a %Y-%m-%d %H:%M:%S %Z"
-    };
+    let format = if zoned.second() == 0 { "%a %Y-%m-%d %H:%M %Z" } else { "%a %Y-%m-%d %H:%M:%S %Z" };
     zoned.strftime(format).to_string()
 }
 
@@ -79,17 +75,8 @@ pub(crate) fn localize_instants(text: &str, zone: &str) -> String {
 
 /// Writes a length of time in its two largest units: `2m10s`, `3d4h`, `250ms`.
 pub(crate) fn format_duration(ms: u64) -> String {
-    let units = [
-        ("d", 86_400_000),
-        ("h", 3_600_000),
-        ("m", 60_000),
-        ("s", 1000),
-        ("ms", 1),
-    ];
-    let first = units
-        .iter()
-        .position(|(_, unit)| ms >= *unit)
-        .unwrap_or(units.len() - 1);
+    let units = [("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1000), ("ms", 1)];
+    let first = units.iter().position(|(_, unit)| ms >= *unit).unwrap_or(units.len() - 1);
     let mut left = ms;
     let mut text = String::new();
     for (name, unit) in &units[first..(first + 2).min(units.len())] {
@@ -125,55 +112,33 @@ mod tests {
     #[test]
     fn occurrences_show_milliseconds_when_nonzero() {
         let zone = "Europe/Zurich";
-        assert_eq!(
-            format_occurrence(instant("2026-12-18T02:00:00.250Z"), zone),
-            "Fri 2026-12-18 03:00:00.25 CET"
-        );
-        assert_eq!(
-            format_occurrence(instant("2026-12-18T02:00:00.000Z"), zone),
-            "Fri 2026-12-18 03:00 CET"
-        );
+        assert_eq!(format_occurrence(instant("2026-12-18T02:00:00.250Z"), zone), "Fri 2026-12-18 03:00:00.25 CET");
+        assert_eq!(format_occurrence(instant("2026-12-18T02:00:00.000Z"), zone), "Fri 2026-12-18 03:00 CET");
     }
 
     #[test]
     fn start_time_omits_date_when_same_as_scheduled() {
         let scheduled = "2026-12-18T02:00:00.000Z";
-        assert_eq!(
-            format_instant_without_weekday(instant(scheduled), "Europe/Zurich"),
-            "2026-12-18 03:00 CET"
-        );
-        for (started, expected) in [
-            ("2026-12-18T02:00:07.001Z", "03:00:07"),
-            ("2026-12-18T23:30:00.000Z", "2026-12-19 00:30 CET"),
-        ] {
-            assert_eq!(
-                format_omitting_same_date(instant(started), instant(scheduled), "Europe/Zurich"),
-                expected
-            );
+        assert_eq!(format_instant_without_weekday(instant(scheduled), "Europe/Zurich"), "2026-12-18 03:00 CET");
+        for (started, expected) in
+            [("2026-12-18T02:00:07.001Z", "03:00:07"), ("2026-12-18T23:30:00.000Z", "2026-12-19 00:30 CET")]
+        {
+            assert_eq!(format_omitting_same_date(instant(started), instant(scheduled), "Europe/Zurich"), expected);
         }
         // The clock is set back: 02:30 is there twice.
         let (first, second) = ("2026-10-25T00:30:00.000Z", "2026-10-25T01:30:00.000Z");
-        assert_eq!(
-            format_omitting_same_date(instant(second), instant(first), "Europe/Zurich"),
-            "2026-10-25 02:30 CET"
-        );
+        assert_eq!(format_omitting_same_date(instant(second), instant(first), "Europe/Zurich"), "2026-10-25 02:30 CET");
     }
 
     #[test]
     fn instants_in_text_are_converted_to_the_zone() {
         for (text, expected) in [
-            (
-                "It is next due at 2026-12-18T02:00:00.000Z.",
-                "It is next due at Fri 2026-12-18 03:00 CET.",
-            ),
+            ("It is next due at 2026-12-18T02:00:00.000Z.", "It is next due at Fri 2026-12-18 03:00 CET."),
             (
                 "2026-12-18T02:00:00Z to 2026-07-18T02:00:30.500Z",
                 "Fri 2026-12-18 03:00 CET to Sat 2026-07-18 04:00:30 CEST",
             ),
-            (
-                "UNTIL=20261218T020000Z, Zürich, 日Z",
-                "UNTIL=20261218T020000Z, Zürich, 日Z",
-            ),
+            ("UNTIL=20261218T020000Z, Zürich, 日Z", "UNTIL=20261218T020000Z, Zürich, 日Z"),
         ] {
             assert_eq!(localize_instants(text, "Europe/Zurich"), expected);
         }
@@ -181,14 +146,9 @@ mod tests {
 
     #[test]
     fn durations_show_at_most_two_units() {
-        for (ms, text) in [
-            (0, "0ms"),
-            (250, "250ms"),
-            (1_250, "1s"),
-            (130_000, "2m10s"),
-            (7_200_000, "2h"),
-            (1_414_007_821, "16d8h"),
-        ] {
+        for (ms, text) in
+            [(0, "0ms"), (250, "250ms"), (1_250, "1s"), (130_000, "2m10s"), (7_200_000, "2h"), (1_414_007_821, "16d8h")]
+        {
             assert_eq!(format_duration(ms), text);
         }
     }

@@ -7,9 +7,8 @@ use std::fmt::Write as _;
 
 /// Lists workers.
 pub(crate) fn format_worker_table(workers: &[WorkerView]) -> String {
-    let mut table = Table::new(&[
-        "WORKER", "STATE", "DRAINED", "RUNNING", "SLOTS", "NODE", "CONTACT", "SESSION", "LABELS",
-    ]);
+    let mut table =
+        Table::new(&["WORKER", "STATE", "DRAINED", "RUNNING", "SLOTS", "NODE", "CONTACT", "SESSION", "LABELS"]);
     for worker in workers {
         let labels: Vec<String> = worker
             .labels
@@ -17,9 +16,7 @@ pub(crate) fn format_worker_table(workers: &[WorkerView]) -> String {
             .map(|(key, value)| format!("{key}={value}"))
             .chain(worker.dedicated.then(|| "(dedicated)".to_owned()))
             .collect();
-        let contact = worker
-            .last_contact_ms
-            .map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
+        let contact = worker.last_contact_ms.map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
         table.add_row([
             worker.name.clone(),
             worker.state.to_string(),

@@ -18,8 +18,7 @@ async fn create_token(cluster: &impl Endpoints, arguments: &str) -> String {
 #[tokio::test]
 async fn a_login_gives_a_user_a_token_and_a_context() {
     let (cluster, ann) = (start_node().await, User::new());
-    ann.assert_fails("status", 2, &["no credentials found", "schedcli login"])
-        .await;
+    ann.assert_fails("status", 2, &["no credentials found", "schedcli login"]).await;
     let endpoint = cluster.endpoints().remove(0);
     let token = create_token(&cluster, "ann --role submitter").await;
 
@@ -36,9 +35,7 @@ async fn a_login_gives_a_user_a_token_and_a_context() {
     // From now on, the context says where the cluster is, also beside a variable that names another one.
     ann.run_ok("list").await;
     ann.run("127.0.0.1:1", "list --context shop", "").await.expect_success();
-    ann.run("127.0.0.1:1", "list --deadline 200ms", "")
-        .await
-        .expect_failure(3, &["127.0.0.1:1"]);
+    ann.run("127.0.0.1:1", "list --deadline 200ms", "").await.expect_failure(3, &["127.0.0.1:1"]);
 
     let unknown = ann.run("", "context use work", "").await;
     unknown.expect_failure(2, &["no context \"work\"", "shop"]);
@@ -61,9 +58,7 @@ async fn login_reads_and_validates_token_from_stdin() {
     let (cluster, ann) = (start_node().await, User::new());
     let endpoint = cluster.endpoints().remove(0);
     for (input, problem) in [("", "the token is empty"), ("password", "a token begins with `sched_`")] {
-        ann.run("", &format!("login {endpoint}"), input)
-            .await
-            .expect_failure(2, &[problem]);
+        ann.run("", &format!("login {endpoint}"), input).await.expect_failure(2, &[problem]);
     }
     // A token that is no one-time token is used as it is.
     let token = create_token(&cluster, "ann --role viewer --program").await;
@@ -86,10 +81,7 @@ async fn the_admin_of_a_node_logs_in_with_its_key() {
     elsewhere.expect_failure(3, &["does not belong to cluster", "SCHED_TRUST"]);
     log_in(cluster_key()).await.expect_success();
     let tokens = ann.run("", "token list -o json", "").await.json();
-    assert_eq!(
-        (&tokens[0]["name"], &tokens[0]["role"]),
-        (&json!("ann"), &json!("admin"))
-    );
+    assert_eq!((&tokens[0]["name"], &tokens[0]["role"]), (&json!("ann"), &json!("admin")));
 }
 
 #[tokio::test]
@@ -97,10 +89,7 @@ async fn context_of_another_cluster_gets_login_advice() {
     let (cluster, ann) = (Fixture::start(), User::new());
     ann.add_context("work", &ClusterKey::generate().expect("random numbers"));
     let there = ann.run(&cluster.endpoints().remove(0), "list", "").await;
-    there.expect_failure(
-        3,
-        &["does not belong to cluster", "schedcli context list", "schedcli login"],
-    );
+    there.expect_failure(3, &["does not belong to cluster", "schedcli context list", "schedcli login"]);
 }
 
 #[tokio::test]
@@ -109,11 +98,7 @@ async fn token_create_prints_ready_to_run_command() {
     set_confirmed_nodes(&cluster, full_status().nodes);
     let nodes = "node-1:7400,node-2:7400,node-3:7400";
     for (arguments, begins, ends) in [
-        (
-            "ann --role submitter",
-            "echo sched_",
-            format!(" | schedcli login {nodes}\n"),
-        ),
+        ("ann --role submitter", "echo sched_", format!(" | schedcli login {nodes}\n")),
         ("ci --role viewer --program", "sched_", "\n".to_owned()),
         (
             "w1 --role worker --workers w1- --labels gpu=yes,disk",
@@ -132,10 +117,7 @@ async fn token_create_prints_ready_to_run_command() {
         ),
     ] {
         let shown = run_ok(&cluster, &format!("token create {arguments}")).await;
-        assert!(
-            shown.starts_with(begins) && shown.ends_with(&ends),
-            "{arguments}: {shown}"
-        );
+        assert!(shown.starts_with(begins) && shown.ends_with(&ends), "{arguments}: {shown}");
     }
 }
 
@@ -169,13 +151,7 @@ async fn token_limits_and_lifetime_depend_on_role() {
 #[tokio::test]
 async fn admin_token_for_one_namespace_is_refused() {
     let cluster = start_node().await;
-    assert_fails(
-        &cluster,
-        "token create ann --role admin -n shop",
-        1,
-        &["all namespaces"],
-    )
-    .await;
+    assert_fails(&cluster, "token create ann --role admin -n shop", 1, &["all namespaces"]).await;
     assert_fails(&cluster, "token revoke 1", 4, &["token 1 does not exist"]).await;
 }
 
@@ -183,17 +159,10 @@ async fn admin_token_for_one_namespace_is_refused() {
 async fn list_has_a_namespace_column_only_for_several_namespaces() {
     let cluster = start_node().await;
     for namespace in ["web1", "web2"] {
-        run_ok(
-            &cluster,
-            &format!("enqueue -n {namespace} --manual --name backup --sample ok"),
-        )
-        .await;
+        run_ok(&cluster, &format!("enqueue -n {namespace} --manual --name backup --sample ok")).await;
     }
     let all = run_ok(&cluster, "list").await;
-    assert!(
-        all.starts_with("ID  NAMESPACE  NAME") && all.contains("web2       backup"),
-        "{all}"
-    );
+    assert!(all.starts_with("ID  NAMESPACE  NAME") && all.contains("web2       backup"), "{all}");
     let one = run_ok(&cluster, "list -n web2").await;
     assert!(one.starts_with("ID  NAME  ") && one.lines().count() == 2, "{one}");
 }
@@ -201,33 +170,19 @@ async fn list_has_a_namespace_column_only_for_several_namespaces() {
 #[tokio::test]
 async fn unknown_name_suggests_only_namespaces_that_the_caller_may_see() {
     let cluster = start_node().await;
-    for (namespace, name) in [
-        ("a", "backup-db"),
-        ("b", "backup"),
-        ("c", "backup"),
-        ("d", "backup"),
-        ("e", "backup"),
-    ] {
-        run_ok(
-            &cluster,
-            &format!("enqueue -n {namespace} --manual --name {name} --sample ok"),
-        )
-        .await;
+    for (namespace, name) in [("a", "backup-db"), ("b", "backup"), ("c", "backup"), ("d", "backup"), ("e", "backup")] {
+        run_ok(&cluster, &format!("enqueue -n {namespace} --manual --name {name} --sample ok")).await;
     }
     for line in ["get backup", "run backup", "pause backup"] {
         assert_fails(&cluster, line, 4, &["another namespace: add -n b or -n c or -n d or …"]).await;
     }
     let follower = run(&cluster, "enqueue --after backup --sample ok").await;
-    assert!(
-        follower.code == 1 && !follower.stderr.contains("add -n"),
-        "{follower:?}"
-    );
+    assert!(follower.code == 1 && !follower.stderr.contains("add -n"), "{follower:?}");
 
     let ann = User::new();
     let token = create_token(&cluster, "ann --role viewer -n default,c --program").await;
     ann.log_in(&cluster.endpoint_list(), &token).await;
-    ann.assert_fails("get backup", 4, &["another namespace: add -n c\n"])
-        .await;
+    ann.assert_fails("get backup", 4, &["another namespace: add -n c\n"]).await;
     ann.assert_fails("get backup-db", 4, &["does not exist\n"]).await;
 }
 
@@ -236,10 +191,7 @@ async fn namespace_set_keeps_omitted_rules() {
     let cluster = start_node().await;
     let set = async |arguments: &str| run_json(&cluster, &format!("-o json namespace set {arguments}")).await;
     let first = set("shop --actions http,worker --http public").await;
-    assert_eq!(
-        (&first["actions"], &first["http"]),
-        (&json!(["http", "worker"]), &json!("public"))
-    );
+    assert_eq!((&first["actions"], &first["http"]), (&json!(["http", "worker"]), &json!("public")));
     // As without rules: commands do not choose their user.
     assert_eq!((&first["users"], &first["images"]), (&json!([]), &Value::Null));
     let second = set("shop --tasks-max 100 --http default").await;
@@ -249,11 +201,7 @@ async fn namespace_set_keeps_omitted_rules() {
     set("default --users www,root").await;
     assert_eq!(set("default --tasks-max 5").await["users"], json!(["root", "www"]));
     let other = set("web --tasks-max none").await;
-    assert_eq!(
-        other["users"],
-        json!([]),
-        "a new record begins with what applied before, which is without users"
-    );
+    assert_eq!(other["users"], json!([]), "a new record begins with what applied before, which is without users");
     run_ok(&cluster, "namespace delete web").await;
     assert_fails(&cluster, "namespace delete web", 4, &["does not exist"]).await;
 }
@@ -261,15 +209,9 @@ async fn namespace_set_keeps_omitted_rules() {
 #[tokio::test]
 async fn namespace_set_reads_again_after_a_conflict() {
     let cluster = Fixture::start();
-    cluster.inject_call_fault(
-        Call::SetNamespace,
-        Fault::Refuse(failure(v1::FailureKind::Conflict, "it was changed")),
-    );
+    cluster.inject_call_fault(Call::SetNamespace, Fault::Refuse(failure(v1::FailureKind::Conflict, "it was changed")));
     run_ok(&cluster, "namespace set shop --tasks-max 100").await;
-    assert_eq!(
-        cluster.received_calls(),
-        [Call::ListNamespaces, Call::SetNamespace].repeat(2)
-    );
+    assert_eq!(cluster.received_calls(), [Call::ListNamespaces, Call::SetNamespace].repeat(2));
 }
 
 #[tokio::test]
@@ -280,21 +222,11 @@ async fn secrets_come_from_standard_input() {
     assert_eq!(set.expect_success(), "db has version 1\n");
     let set = run_with_input(&cluster, "-n shop secret set api --hosts a.org,b.org", b"\xff\n").await;
     set.expect_success();
-    let [db, api] = &cluster.executed_requests::<v1::SetSecretRequest>()[..] else {
-        panic!("expected two secrets")
-    };
+    let [db, api] = &cluster.executed_requests::<v1::SetSecretRequest>()[..] else { panic!("expected two secrets") };
     assert_eq!((db.namespace.as_str(), &db.value[..]), ("default", &b"canary"[..]));
     assert_eq!(&api.value[..], [0xff, b'\n'], "bytes stay as they are");
-    assert_eq!(
-        (
-            api.namespace.as_str(),
-            api.hosts.as_ref().map(|hosts| hosts.names.len())
-        ),
-        ("shop", Some(2))
-    );
-    run_with_input(&cluster, "secret set db", b"\n")
-        .await
-        .expect_failure(2, &["the value is empty"]);
+    assert_eq!((api.namespace.as_str(), api.hosts.as_ref().map(|hosts| hosts.names.len())), ("shop", Some(2)));
+    run_with_input(&cluster, "secret set db", b"\n").await.expect_failure(2, &["the value is empty"]);
     run_ok(&cluster, "secret delete db").await;
 }
 
@@ -310,11 +242,7 @@ async fn trust_rotate_now_requires_confirmation() {
 
     let contexts = ann.run("", "context list -o json", "").await.json();
     let newest = contexts[0]["cluster"].as_str().expect("a fingerprint");
-    assert_ne!(
-        newest,
-        admin_token().cluster.to_string(),
-        "the user's own context follows"
-    );
+    assert_ne!(newest, admin_token().cluster.to_string(), "the user's own context follows");
     rotated.assert_stderr_contains(&format!("SCHED_TRUST={newest}"));
 }
 
@@ -323,19 +251,11 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     let cluster = full_cluster().await;
     let since = "audit --since 2027-01-01T00:00:00Z";
     let json = run_json(&cluster, &format!("{since} -o json")).await;
-    let calls: Vec<&Value> = json
-        .as_array()
-        .expect("a list")
-        .iter()
-        .map(|line| &line["call"])
-        .collect();
+    let calls: Vec<&Value> = json.as_array().expect("a list").iter().map(|line| &line["call"]).collect();
     assert_eq!(calls, ["CreateToken", "Submit", "Shutdown"]);
     let first = run(&cluster, &format!("{since} --limit 1")).await;
     first.assert_stderr_contains("more: --since 2027-01-15T08:00:00.005Z");
-    assert!(
-        first.stdout.contains("CreateToken") && !first.stdout.contains("Submit"),
-        "{first:?}"
-    );
+    assert!(first.stdout.contains("CreateToken") && !first.stdout.contains("Submit"), "{first:?}");
 
     // New lines come until something ends it.
     let follow = format!("{since} --follow -o json");
@@ -343,11 +263,7 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     let changing = async {
         // The first lines were read, and it waits.
         cluster.wait_for_calls(Call::Audit, 20).await;
-        let new = v1::AuditLine {
-            number: 7,
-            call: "Start".into(),
-            ..audit_lines()[1].clone()
-        };
+        let new = v1::AuditLine { number: 7, call: "Start".into(), ..audit_lines()[1].clone() };
         cluster.set_audit([audit_lines(), vec![new]].concat());
         let seen = cluster.received_calls().len();
         while cluster.received_calls().len() < seen + 20 {
@@ -358,10 +274,7 @@ async fn the_audit_log_is_read_in_order_and_followed() {
     };
     let (ran, ()) = tokio::join!(following, changing);
     assert_eq!(ran.code, 1, "{ran:?}");
-    let lines = ran
-        .stdout
-        .lines()
-        .map(|line| serde_json::from_str::<Value>(line).expect("one line each"));
+    let lines = ran.stdout.lines().map(|line| serde_json::from_str::<Value>(line).expect("one line each"));
     let calls: Vec<Value> = lines.map(|line| line["call"].clone()).collect();
     assert_eq!(calls, ["CreateToken", "Submit", "Shutdown", "Start"]);
 }

@@ -9,12 +9,9 @@ async fn change_replies_show_times_in_task_zone() {
     let cluster = start_node().await;
     let flags = "enqueue --name x --at 2030-01-17T10:00 --tz Europe/Zurich --sample ok";
     run_ok(&cluster, flags).await;
-    for words in [
-        "move x --at 2030-01-18T10:00",
-        "update x --tries 2",
-        "pause x --until 2030-01-01T00:00:00Z",
-        "resume x",
-    ] {
+    for words in
+        ["move x --at 2030-01-18T10:00", "update x --tries 2", "pause x --until 2030-01-01T00:00:00Z", "resume x"]
+    {
         let shown = run_ok(&cluster, words).await;
         assert!(shown.contains("2030-01-18 10:00 CET"), "{words:?}: {shown}");
     }
@@ -29,10 +26,7 @@ async fn lists_and_explanations_are_in_the_zone_of_the_task() {
         ("list", "at Thu 2030-01-17 10:00 CET"),
         ("explain x", "created at Tue 2023-11-14 23:13:20 CET."),
         ("ledger report", "Fri 2027-01-15 09:00 CET"),
-        (
-            "get report",
-            "since Fri 2027-01-15 09:00 CET until Sat 2027-01-16 09:00 CET",
-        ),
+        ("get report", "since Fri 2027-01-15 09:00 CET until Sat 2027-01-16 09:00 CET"),
     ] {
         let shown = run_ok(&cluster, words).await;
         assert!(shown.contains(expected) && !shown.contains("00Z"), "{words:?}: {shown}");
@@ -45,10 +39,7 @@ async fn lists_and_explanations_are_in_the_zone_of_the_task() {
 async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
     let cluster = full_cluster().await;
     assert!(run(&cluster, "status").await.stdout.contains("occurrences"));
-    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply {
-        counts_hidden: true,
-        ..full_status()
-    });
+    cluster.set_fixed_reply::<v1::StatusRequest>(v1::StatusReply { counts_hidden: true, ..full_status() });
     let shown = run(&cluster, "status").await.stdout;
     for label in ["tasks ", "runs ", "occurrences"] {
         assert!(!shown.lines().any(|line| line.starts_with(label)), "{label}: {shown}");
@@ -57,10 +48,7 @@ async fn numbers_that_are_hidden_from_the_caller_are_not_shown_as_0() {
     let data = run(&cluster, "status -o json").await.stdout;
     let data: serde_json::Value = serde_json::from_str(&data).expect("readable");
     for field in ["spooled", "running", "failed", "missed", "stale_reports", "lateness"] {
-        assert!(
-            data.get(field).is_some_and(serde_json::Value::is_null),
-            "{field}: {data}"
-        );
+        assert!(data.get(field).is_some_and(serde_json::Value::is_null), "{field}: {data}");
     }
 }
 
@@ -79,24 +67,15 @@ async fn typical_run_list_fits_100_columns() {
     {
         let mut state = cluster.state();
         state.runs.clear();
-        for run in [
-            usual(1041, v1::RunState::Finished, ""),
-            usual(1042, v1::RunState::Failed, "exit code 1"),
-        ] {
+        for run in [usual(1041, v1::RunState::Finished, ""), usual(1042, v1::RunState::Failed, "exit code 1")] {
             state.runs.insert((128, run.id.expect("given").number), run);
         }
     }
     let shown = run_ok(&cluster, "runs").await;
-    assert!(
-        shown.contains("2027-01-15 09:00 CET  09:00:00  12m34s  exit code 1"),
-        "{shown}"
-    );
+    assert!(shown.contains("2027-01-15 09:00 CET  09:00:00  12m34s  exit code 1"), "{shown}");
     assert!(shown.lines().all(|line| line.chars().count() <= 100), "{shown}");
     let of_one = run_ok(&cluster, "runs report").await;
-    assert!(
-        !of_one.contains("nightly-backup"),
-        "all have the name that was asked for: {of_one}"
-    );
+    assert!(!of_one.contains("nightly-backup"), "all have the name that was asked for: {of_one}");
 }
 
 #[tokio::test]
@@ -107,13 +86,7 @@ async fn list_state_filter_matches_displayed_state() {
         list.as_array().map_or(0, Vec::len)
     };
     // The task runs, and is paused.
-    for (word, expected) in [
-        ("running", 1),
-        ("waiting", 0),
-        ("paused", 1),
-        ("scheduled", 0),
-        ("done", 0),
-    ] {
+    for (word, expected) in [("running", 1), ("waiting", 0), ("paused", 1), ("scheduled", 0), ("done", 0)] {
         assert_eq!(rows(word).await, expected, "{word}");
     }
     cluster.state().tasks.get_mut(&1).expect("task 1").waiting = true;
@@ -152,10 +125,7 @@ async fn a_run_that_never_started_has_no_output_to_read() {
     };
     cluster.state().runs.insert((1, 2), expired);
     let ran = run(&cluster, "wait 1:2").await;
-    assert!(
-        ran.stderr.contains("start by Fri 2027-01-15 09:00 CET") && !ran.stderr.contains("output"),
-        "{ran:?}"
-    );
+    assert!(ran.stderr.contains("start by Fri 2027-01-15 09:00 CET") && !ran.stderr.contains("output"), "{ran:?}");
 }
 
 #[tokio::test]
@@ -166,19 +136,11 @@ async fn task_may_depend_on_later_task_in_same_file() {
     };
     let words = "enqueue -f - -o json";
     let circle = follows("a", "b") + &follows("b", "a");
-    run_with_input(&cluster, words, circle.as_bytes())
-        .await
-        .expect_failure(2, &["circle: a, b"]);
+    run_with_input(&cluster, words, circle.as_bytes()).await.expect_failure(2, &["circle: a, b"]);
     let text = follows("b", "a") + "- {name: a, schedule: {every: 1h}, action: {sample: ok}}\n";
     for more in ["--dry-run", ""] {
-        let tasks = run_with_input(&cluster, &format!("{words} {more}"), text.as_bytes())
-            .await
-            .json();
-        assert_eq!(
-            (&tasks[0]["name"], &tasks[1]["name"]),
-            (&"a".into(), &"b".into()),
-            "{tasks}"
-        );
+        let tasks = run_with_input(&cluster, &format!("{words} {more}"), text.as_bytes()).await.json();
+        assert_eq!((&tasks[0]["name"], &tasks[1]["name"]), (&"a".into(), &"b".into()), "{tasks}");
     }
 }
 
@@ -217,10 +179,7 @@ async fn a_queue_without_workers_is_warned_of() {
     enqueued.assert_stderr_contains(warning);
     let triggered = run(&cluster, "run a").await;
     triggered.assert_stderr_contains(warning);
-    cluster.set_workers(vec![v1::Worker {
-        queues: vec!["imagess".into()],
-        ..v1::Worker::default()
-    }]);
+    cluster.set_workers(vec![v1::Worker { queues: vec!["imagess".into()], ..v1::Worker::default() }]);
     assert_eq!(run(&cluster, "run a").await.stderr, "");
 }
 
@@ -230,10 +189,7 @@ async fn a_container_without_workers_is_warned_of() {
     let enqueue = "enqueue --image alpine -- true";
     let ran = run(&cluster, enqueue).await;
     ran.assert_stderr_contains("no worker runs containers now; start one with --containers auto");
-    cluster.set_workers(vec![v1::Worker {
-        queues: vec!["@any".into(), "@container".into()],
-        ..v1::Worker::default()
-    }]);
+    cluster.set_workers(vec![v1::Worker { queues: vec!["@any".into(), "@container".into()], ..v1::Worker::default() }]);
     let ran = run(&cluster, enqueue).await;
     assert!(!ran.stderr.contains("no worker"), "{ran:?}");
 }
@@ -277,11 +233,7 @@ async fn errors_suggest_similar_verb_or_task_name() {
 async fn title_of_a_job_leads_to_its_whole_payload() {
     let cluster = start_node().await;
     let payload = format!("[{}7]", "1,".repeat(100));
-    run_ok(
-        &cluster,
-        &format!("enqueue --queue shop --label job=add --payload {payload}"),
-    )
-    .await;
+    run_ok(&cluster, &format!("enqueue --queue shop --label job=add --payload {payload}")).await;
     assert_fails(&cluster, "get shop/add", 4, &["`schedcli list --label job=add`"]).await;
     let id = &run_json(&cluster, "list --label job=add -o json").await[0]["id"];
     let ran = run(&cluster, &format!("get {id}")).await;
@@ -294,26 +246,14 @@ async fn get_masks_passwords_and_shows_run_count_limit() {
     let flags = "enqueue --name x --every 5m --count 7 --http https://ann:pass@x.org/ --header Authorization:abc";
     run_ok(&cluster, flags).await;
     let shown = run_ok(&cluster, "get x").await;
-    assert!(
-        shown.contains("https://ann:***@x.org/") && !shown.contains("abc"),
-        "{shown}"
-    );
-    assert!(
-        shown
-            .lines()
-            .any(|line| line.starts_with("count") && line.ends_with('7')),
-        "{shown}"
-    );
+    assert!(shown.contains("https://ann:***@x.org/") && !shown.contains("abc"), "{shown}");
+    assert!(shown.lines().any(|line| line.starts_with("count") && line.ends_with('7')), "{shown}");
 }
 
 #[tokio::test]
 async fn run_list_shows_duration_measured_by_worker() {
     let cluster = full_cluster().await;
-    let late = v1::Run {
-        ended_at_unix_ms: Some(BASE_TIME_MS + 864_000_000),
-        ran_ms: Some(42_000),
-        ..full_run()
-    };
+    let late = v1::Run { ended_at_unix_ms: Some(BASE_TIME_MS + 864_000_000), ran_ms: Some(42_000), ..full_run() };
     cluster.state().runs.insert((1, 2), late);
     let shown = run_ok(&cluster, "runs").await;
     assert!(shown.contains(" 42s ") && !shown.contains("10d"), "{shown}");

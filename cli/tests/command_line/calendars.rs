@@ -14,10 +14,7 @@ async fn calendars_are_set_imported_shown_and_deleted() {
     let set = "calendar set holidays --day 2027-12-24..2027-12-26 --day 2027-01-01";
     let interval = "--interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich";
     let made = run_json(&cluster, &format!("{set} {interval} -o json")).await;
-    assert_eq!(
-        (&made["days"], &made["intervals"], &made["generation"]),
-        (&4.into(), &1.into(), &1.into())
-    );
+    assert_eq!((&made["days"], &made["intervals"], &made["generation"]), (&4.into(), &1.into(), &1.into()));
     let shown = run_json(&cluster, "calendar get holidays -o json").await;
     assert_eq!(shown["days"][3], "2027-12-26");
     assert_eq!(shown["intervals"][0]["from"], "2027-03-01T17:00:00.000Z");
@@ -26,10 +23,7 @@ async fn calendars_are_set_imported_shown_and_deleted() {
     let made = run_with_input(&cluster, import, HOLIDAYS.as_bytes()).await.json();
     assert_eq!((&made["days"], &made["intervals"]), (&3.into(), &1.into()));
     let shown = run_json(&cluster, "calendar get holidays -o json").await;
-    assert_eq!(
-        shown["days"],
-        serde_json::json!(["2027-01-01", "2028-01-01", "2029-01-01"])
-    );
+    assert_eq!(shown["days"], serde_json::json!(["2027-01-01", "2028-01-01", "2029-01-01"]));
     assert_eq!(shown["intervals"][0]["to"], "2027-03-02T05:00:00.000Z");
     let broken = HOLIDAYS.replace("PT12H", "12 hours");
     run_with_input(&cluster, &format!("{import} --strict"), broken.as_bytes())
@@ -49,17 +43,10 @@ async fn import_from_url_sends_source_with_all_options() {
     let options = "--only holiday --except school --open 2027-12-24 --invert --strict";
     run_ok(&cluster, &format!("{import} {options}")).await;
     let calendar = cluster.executed_requests::<v1::SetCalendarRequest>().remove(0).calendar;
-    let summary = v1::CalendarSummary {
-        source: calendar.clone().and_then(|calendar| calendar.source),
-        ..Default::default()
-    };
-    cluster.set_fixed_reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
-        calendar,
-        ..Default::default()
-    });
-    cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply {
-        calendars: vec![summary],
-    });
+    let summary =
+        v1::CalendarSummary { source: calendar.clone().and_then(|calendar| calendar.source), ..Default::default() };
+    cluster.set_fixed_reply::<v1::GetCalendarRequest>(v1::GetCalendarReply { calendar, ..Default::default() });
+    cluster.set_fixed_reply::<v1::ListCalendarsRequest>(v1::ListCalendarsReply { calendars: vec![summary] });
     let shown = run_json(&cluster, "calendar get holidays -o json").await;
     let expected = serde_json::json!({
         "url": url,
@@ -98,20 +85,12 @@ async fn import_reports_skipped_events_and_keeps_open_times() {
         BEGIN:VEVENT\nSUMMARY:Party\nDTSTART;TZID=Nowhere:20270601T180000\nDURATION:PT2H\nEND:VEVENT\nEND:VCALENDAR\n";
     let (said, closed) = import_calendar(&cluster, "", file).await;
     assert_eq!(closed, "[2027-12-24,2027-12-25] []");
-    let parts = [
-        "standard input, line 9 (Party)",
-        "\"Nowhere\"",
-        "names no time zone",
-        "--tz",
-    ];
+    let parts = ["standard input, line 9 (Party)", "\"Nowhere\"", "names no time zone", "--tz"];
     assert_contains_all(&said, &parts);
     // Half a day, and a whole one.
     let half = "--tz UTC --except party --open 2027-12-24T00:00/2027-12-24T12:00";
     let (said, closed) = import_calendar(&cluster, half, file).await;
-    assert_eq!(
-        (said.as_str(), closed.as_str()),
-        ("", "[2027-12-25] [{from:2027-12-24T12:00,to:2027-12-25T00:00}]")
-    );
+    assert_eq!((said.as_str(), closed.as_str()), ("", "[2027-12-25] [{from:2027-12-24T12:00,to:2027-12-25T00:00}]"));
     let (_, closed) = import_calendar(&cluster, "--only christmas --open 2027-12-25", file).await;
     assert_eq!(closed, "[2027-12-24] []");
     let (_, closed) = import_calendar(&cluster, "--only christmas --invert", file).await;

@@ -26,17 +26,9 @@ async fn list_shows_last_results_and_names_of_jobs() {
 #[tokio::test]
 async fn wait_reports_a_failed_try_before_the_run_ends() {
     let cluster = start_node_with_slots(1).await;
-    run_ok(
-        &cluster,
-        "enqueue --name x --manual --tries 2 --retry-delay 1h -- sh -c 'exit 3'",
-    )
-    .await;
+    run_ok(&cluster, "enqueue --name x --manual --tries 2 --retry-delay 1h -- sh -c 'exit 3'").await;
     let mut waiting = command(&cluster.endpoint_list(), "run x --wait -o json");
-    let mut waiting = waiting
-        .stdout(Stdio::null())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("starts");
+    let mut waiting = waiting.stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("starts");
     let (mut stderr, mut line) = (BufReader::new(waiting.stderr.take().expect("piped")), String::new());
     let read = tokio::time::timeout(Duration::from_secs(60), stderr.read_line(&mut line));
     read.await.expect("a message").expect("text");
@@ -64,23 +56,14 @@ async fn edited_task_is_stored_and_a_refused_text_is_kept() {
     let edit = async |script: &str| {
         std::fs::write(folder.path().join("editor"), script).expect("written");
         let mut command = command(&cluster.endpoint_list(), "update x --edit");
-        command
-            .current_dir(&folder)
-            .env("VISUAL", "sh editor")
-            .env("TMPDIR", folder.path());
+        command.current_dir(&folder).env("VISUAL", "sh editor").env("TMPDIR", folder.path());
         run_to_completion(command, b"").await
     };
     edit("sed -i s/ann/bob/ $1").await.expect_success();
     edit("sed -i s/bob/eve/ $1; false").await.expect_failure(2, &["editor"]);
-    edit("sed -i s/owner/onwer/ $1")
-        .await
-        .expect_failure(2, &["onwer", "is kept"]);
+    edit("sed -i s/owner/onwer/ $1").await.expect_failure(2, &["onwer", "is kept"]);
     let meanwhile = concat!(env!("CARGO_BIN_EXE_schedcli"), " update x --tries 2 >&2");
     edit(meanwhile).await.expect_failure(1, &["generation", "is kept"]);
     assert_eq!(run_json(&cluster, "get x -o json").await["owner"], "bob");
-    assert_eq!(
-        folder.path().read_dir().expect("a folder").count(),
-        4,
-        "the editor and three texts"
-    );
+    assert_eq!(folder.path().read_dir().expect("a folder").count(), 4, "the editor and three texts");
 }

@@ -85,18 +85,9 @@ async fn console_examples_in_docs_match_actual_output() {
             continue;
         }
         for (number, (written, now)) in page.lines().zip(now.lines()).enumerate() {
-            assert_eq!(
-                written,
-                now,
-                "docs/{name}, line {}; UPDATE_GOLDEN=1 rewrites it",
-                number + 1
-            );
+            assert_eq!(written, now, "docs/{name}, line {}; UPDATE_GOLDEN=1 rewrites it", number + 1);
         }
-        assert_eq!(
-            page.lines().count(),
-            now.lines().count(),
-            "docs/{name}; UPDATE_GOLDEN=1 rewrites it"
-        );
+        assert_eq!(page.lines().count(), now.lines().count(), "docs/{name}; UPDATE_GOLDEN=1 rewrites it");
     }
     assert!(examples > 24, "only {examples} examples");
 }
@@ -120,9 +111,7 @@ fn every_test_named_in_the_docs_exists() {
         collect_sources(&Path::new(REPO_ROOT).join(folder), &mut tests);
     }
     let page = read_page("from-indico.md");
-    let cells = page
-        .lines()
-        .filter_map(|line| line.strip_suffix(" |")?.rsplit_once("| "));
+    let cells = page.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit_once("| "));
     let mut named = 0;
     for (_, cell) in cells {
         let Some(name) = cell.strip_prefix('`').and_then(|cell| cell.strip_suffix('`')) else {
@@ -174,10 +163,7 @@ fn code_spans<'a>(row: &'a Row, head: &str) -> Vec<&'a str> {
 /// Returns every verb that does something, from the page that is made from the program itself.
 pub(crate) fn documented_verbs() -> Vec<String> {
     let rows = read_table_rows("commands.md");
-    rows.iter()
-        .flat_map(|row| code_spans(row, "verb"))
-        .map(str::to_owned)
-        .collect()
+    rows.iter().flat_map(|row| code_spans(row, "verb")).map(str::to_owned).collect()
 }
 
 /// Returns every flag with which `enqueue` describes a task: `--at`.

@@ -16,25 +16,15 @@ async fn exdate_calendar_user_and_limit_flags_reach_the_cluster() {
     assert!(spec.schedule.to_string().contains(" -1 dates"), "{}", spec.schedule);
     assert_eq!(spec.bounds.calendars, ["holidays", "freeze"]);
     let command = command_action(&spec);
-    let expected = ProcessLimits {
-        cpu_s: Some(90),
-        memory_bytes: Some(64 << 20),
-        files: Some(100),
-    };
-    assert_eq!(
-        (command.user.as_deref(), command.limits),
-        (Some("backup"), Some(expected))
-    );
+    let expected = ProcessLimits { cpu_s: Some(90), memory_bytes: Some(64 << 20), files: Some(100) };
+    assert_eq!((command.user.as_deref(), command.limits), (Some("backup"), Some(expected)));
 }
 
 #[tokio::test]
 async fn declared_parameters_are_sent_and_shown() {
     let cluster = Fixture::start();
     let line = r#"--manual --params '{"SHOP": {"choices": ["eu", "us"]}}' -- index '{param:SHOP}'"#;
-    assert_eq!(
-        enqueue_and_read_spec(&cluster, line).await.params["SHOP"].choices,
-        ["eu", "us"]
-    );
+    assert_eq!(enqueue_and_read_spec(&cluster, line).await.params["SHOP"].choices, ["eu", "us"]);
     let shown = run_ok(&cluster, "get 1").await;
     assert!(shown.contains(r#"{"choices":["eu","us"]}"#), "{shown}");
 }
@@ -48,10 +38,7 @@ async fn secrets_and_files_keep_values_off_the_command_line() {
     let file = file.display();
     let line = format!("--env 'A=@{file}' --env B=b@c --secret-env PGPASSWORD=db --secret-input sql -- psql");
     let command = command_action(&enqueue_and_read_spec(&cluster, &line).await);
-    assert_eq!(
-        (command.env["A"].as_str(), command.env["B"].as_str()),
-        ("from a file", "b@c")
-    );
+    assert_eq!((command.env["A"].as_str(), command.env["B"].as_str()), ("from a file", "b@c"));
     assert_eq!(command.secret_env["PGPASSWORD"].name, "db");
     assert_eq!(command.secret_input.map(|secret| secret.name).as_deref(), Some("sql"));
     let line = format!("--http http://x --header 'X-Key: @{file}' --secret-header 'Authorization=Bearer {{api}}'");
@@ -70,10 +57,7 @@ async fn containers_and_jobs_reach_the_cluster() {
     let Action::Container(container) = decode_action(&enqueue_and_read_spec(&cluster, line).await) else {
         panic!("no container");
     };
-    assert_eq!(
-        (container.image.as_str(), container.network.as_deref()),
-        ("alpine", Some("none"))
-    );
+    assert_eq!((container.image.as_str(), container.network.as_deref()), ("alpine", Some("none")));
     assert_eq!(
         (container.entrypoint, container.command),
         (vec!["/bin/sh".to_owned()], vec!["-c".to_owned(), "ls".to_owned()])
@@ -82,11 +66,7 @@ async fn containers_and_jobs_reach_the_cluster() {
 
     let job = r#"{"spec":{"template":{"spec":{"containers":[{"name":"a","image":"alpine"}]}}}}"#;
     let spec = enqueue_and_read_spec(&cluster, &format!("--kubernetes '{job}'")).await;
-    assert!(
-        matches!(decode_action(&spec), Action::Kubernetes(_)),
-        "{:?}",
-        spec.action
-    );
+    assert!(matches!(decode_action(&spec), Action::Kubernetes(_)), "{:?}", spec.action);
 }
 
 #[tokio::test]
@@ -97,9 +77,8 @@ async fn every_policy_has_a_flag_that_reaches_the_cluster() {
         _ => format!("--{} '{}' ", policy.name.replace('_', "-"), policy.example),
     };
     // The example of `overlap` queues, which `each_worker` excludes, as it does a rate.
-    let (overlap, others): (Vec<_>, Vec<_>) = POLICIES
-        .iter()
-        .partition(|policy| ["overlap", "group", "rate"].contains(&policy.name));
+    let (overlap, others): (Vec<_>, Vec<_>) =
+        POLICIES.iter().partition(|policy| ["overlap", "group", "rate"].contains(&policy.name));
     for (policies, name) in [(overlap, "a"), (others, "b")] {
         let flags = policies.iter().copied().map(flag).collect::<String>() + "--sample ok --name " + name;
         let spec = enqueue_and_read_spec(&cluster, &flags).await;
@@ -112,23 +91,14 @@ async fn every_policy_has_a_flag_that_reaches_the_cluster() {
 /// A flag without a test may have no effect.
 #[test]
 fn every_enqueue_flag_is_used_in_a_test() {
-    let tests = [
-        include_str!("enqueue.rs"),
-        include_str!("verbs.rs"),
-        include_str!("messages.rs"),
-    ]
-    .concat();
+    let tests = [include_str!("enqueue.rs"), include_str!("verbs.rs"), include_str!("messages.rs")].concat();
     let used = |flag: &String| {
         let rest = tests.split(flag.as_str()).skip(1);
-        rest.map(|rest| rest.chars().next())
-            .any(|next| next.is_none_or(|c| c != '-' && !c.is_alphanumeric()))
+        rest.map(|rest| rest.chars().next()).any(|next| next.is_none_or(|c| c != '-' && !c.is_alphanumeric()))
     };
     let flags = flags_of_enqueue();
     assert!(flags.len() > 70, "{} flags", flags.len());
     let is_policy = |flag: &str| POLICIES.iter().any(|policy| flag[2..].replace('-', "_") == policy.name);
-    let forgotten: Vec<String> = flags
-        .into_iter()
-        .filter(|flag| !is_policy(flag) && !used(flag))
-        .collect();
+    let forgotten: Vec<String> = flags.into_iter().filter(|flag| !is_policy(flag) && !used(flag)).collect();
     assert!(forgotten.is_empty(), "{forgotten:?}");
 }

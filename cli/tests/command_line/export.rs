@@ -45,12 +45,6 @@ async fn export_skips_and_reports_tasks_with_binary_fields() {
     }
     cluster.set_stdin(1, vec![0xff, 0]);
     let ran = run(&cluster, "export").await;
-    assert!(
-        ran.code == 1 && ran.stderr.contains("task 1 is left out: action.stdin"),
-        "{ran:?}"
-    );
-    assert!(
-        ran.stdout.contains("\"text\"") && !ran.stdout.contains("\"bytes\""),
-        "{ran:?}"
-    );
+    assert!(ran.code == 1 && ran.stderr.contains("task 1 is left out: action.stdin"), "{ran:?}");
+    assert!(ran.stdout.contains("\"text\"") && !ran.stdout.contains("\"bytes\""), "{ran:?}");
 }

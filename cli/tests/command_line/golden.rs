@@ -40,11 +40,7 @@ fn short_help_fits_on_a_screen_and_long_help_has_the_rest() {
 #[tokio::test]
 async fn output_formats_match_golden_files() {
     let cluster = full_cluster().await;
-    for (format, file) in [
-        ("table", "data.txt"),
-        ("json", "data.json.txt"),
-        ("yaml", "data.yaml.txt"),
-    ] {
+    for (format, file) in [("table", "data.txt"), ("json", "data.json.txt"), ("yaml", "data.yaml.txt")] {
         let mut text = String::new();
         for line in [
             "list",
@@ -90,9 +86,7 @@ async fn output_formats_match_golden_files() {
 #[tokio::test]
 async fn completion_scripts_contain_the_verbs() {
     for shell in ["bash", "zsh", "fish"] {
-        let script = run_without_cluster(&format!("completions {shell}"))
-            .await
-            .expect_success();
+        let script = run_without_cluster(&format!("completions {shell}")).await.expect_success();
         for verb in ["enqueue", "clear-spool", "--rrule"] {
             assert!(script.contains(verb.trim_start_matches('-')), "{shell} lacks {verb}");
         }
@@ -153,10 +147,7 @@ fn check_conventions(place: &str, value: &Value, wrong: &mut Vec<String>) {
 /// Leaves keys alone, of a list those of its first element: what a format says of its own.
 fn key_structure(value: &Value) -> Value {
     match value {
-        Value::Object(map) => map
-            .iter()
-            .map(|(key, value)| (key.clone(), key_structure(value)))
-            .collect(),
+        Value::Object(map) => map.iter().map(|(key, value)| (key.clone(), key_structure(value))).collect(),
         Value::Array(list) => list.first().map(key_structure).into_iter().collect(),
         _ => Value::Null,
     }

@@ -31,20 +31,11 @@ async fn import_shows_a_plan_and_sends_nothing() {
 async fn import_writes_documents_that_can_be_enqueued() {
     let tasks = import("--user ann --require disk=large -o json", CRONTAB).await.json();
     let task = &tasks[0];
-    assert_eq!(
-        task["schedule"],
-        serde_json::json!({"cron": "30 2 */2 * +MON", "tz": "Europe/Berlin"})
-    );
-    assert_eq!(
-        task["action"]["command"],
-        serde_json::json!(["/bin/sh", "-c", "/usr/bin/backup --full"])
-    );
+    assert_eq!(task["schedule"], serde_json::json!({"cron": "30 2 */2 * +MON", "tz": "Europe/Berlin"}));
+    assert_eq!(task["action"]["command"], serde_json::json!(["/bin/sh", "-c", "/usr/bin/backup --full"]));
     assert_eq!(task["policy"]["notify"], serde_json::json!(["mailto:ops@example.org"]));
     assert_eq!(task["policy"]["require"], serde_json::json!({"disk": "large"}));
-    assert_eq!(
-        (&task["description"], tasks.as_array().map(Vec::len)),
-        (&"Nightly".into(), Some(1))
-    );
+    assert_eq!((&task["description"], tasks.as_array().map(Vec::len)), (&"Nightly".into(), Some(1)));
 }
 
 #[tokio::test]
@@ -63,34 +54,19 @@ async fn import_takes_the_local_zone_and_never_guesses() {
 #[tokio::test]
 async fn plan_shows_user_command_and_both_permissions() {
     let crontab = b"# caf\xe9\n@daily root cronic a\n@hourly root cronic a\n";
-    let parts = [
-        "as root: cronic a",
-        "--users root",
-        "--allow-users root",
-        "updates 1 tasks",
-    ];
+    let parts = ["as root: cronic a", "--users root", "--allow-users root", "updates 1 tasks"];
     assert_contains_all(&import("--system", crontab).await.expect_success(), &parts);
     let text = import("--user ann", crontab).await.expect_success();
     assert_contains_all(&text, &["as ann: root cronic a"]);
-    import("--system -o json", crontab)
-        .await
-        .assert_stderr_contains("cronic ends with 0");
+    import("--system -o json", crontab).await.assert_stderr_contains("cronic ends with 0");
 }
 
 #[tokio::test]
 async fn import_refuses_empty_or_invalid_input() {
-    import("--user ann", b"# nothing\n")
-        .await
-        .expect_failure(2, &["no job of crontab"]);
-    import("", b"\0\x01\xff")
-        .await
-        .expect_failure(2, &["is not UTF-8 text"]);
-    import("", CRONTAB)
-        .await
-        .expect_failure(2, &["whose crontab", "--user NAME"]);
-    import("--as container", CRONTAB)
-        .await
-        .expect_failure(2, &["--as", "only for kubernetes"]);
+    import("--user ann", b"# nothing\n").await.expect_failure(2, &["no job of crontab"]);
+    import("", b"\0\x01\xff").await.expect_failure(2, &["is not UTF-8 text"]);
+    import("", CRONTAB).await.expect_failure(2, &["whose crontab", "--user NAME"]);
+    import("--as container", CRONTAB).await.expect_failure(2, &["--as", "only for kubernetes"]);
     assert_fails_without_cluster("import kubernetes /dev/zero", 2, &["neither a file nor a folder"]).await;
     assert_fails_without_cluster("import quartz /absent", 2, &["/absent"]).await;
     for system in ["kubernetes", "dkron", "quartz"] {
@@ -104,18 +80,9 @@ async fn next_explains_expressions_of_other_systems() {
     let next = async |more: &str| run_without_cluster(&format!("next --after 2027-01-01T00:00:00Z {more}")).await;
     let json = next("--from quartz '0 0 12 ? * 2-6' --count 1 -o json").await.json();
     assert_eq!(json["schedule"], "cron 0 12 * * 1-5");
-    assert_eq!(
-        (&json["there"], &json["differences"]),
-        (&json["here"], &serde_json::json!([]))
-    );
-    next("--from debian '5/15 * * * *'")
-        .await
-        .expect_failure(2, &["is refused there"]);
-    next("--from systemd 00:00:00.5")
-        .await
-        .expect_failure(2, &["cannot be carried over"]);
+    assert_eq!((&json["there"], &json["differences"]), (&json["here"], &serde_json::json!([])));
+    next("--from debian '5/15 * * * *'").await.expect_failure(2, &["is refused there"]);
+    next("--from systemd 00:00:00.5").await.expect_failure(2, &["cannot be carried over"]);
     next("--from quartz").await.expect_failure(2, &["EXPRESSION"]);
-    next("--cron @daily @daily")
-        .await
-        .expect_failure(2, &["cannot be used with"]);
+    next("--cron @daily @daily").await.expect_failure(2, &["cannot be used with"]);
 }

@@ -12,11 +12,7 @@ use sched_proto::convert::failure;
 #[tokio::test]
 async fn promote_reports_unknown_node_while_waiting_for_it_to_join() {
     let cluster = Fixture::start();
-    let node = |id, name: &str| v1::Node {
-        id,
-        name: name.to_owned(),
-        ..v1::Node::default()
-    };
+    let node = |id, name: &str| v1::Node { id, name: name.to_owned(), ..v1::Node::default() };
     let set_nodes = |nodes| set_confirmed_nodes(&cluster, nodes);
     set_nodes(vec![node(1, "n1")]);
     let promoting = run(&cluster, "cluster promote n2");
@@ -43,14 +39,8 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("enqueue --in soon --sample ok", &["--in", "90m"]),
         ("enqueue --every 1ms --sample ok", &["--every", "10ms"]),
         ("enqueue --cron '99 * * * *' --sample ok", &["--cron", "99"]),
-        (
-            "enqueue --rrule FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30 --sample ok",
-            &["--rrule", "never occurs"],
-        ),
-        (
-            "enqueue --cron @daily --tz Mars/Olympus --sample ok",
-            &["--tz", "Mars/Olympus"],
-        ),
+        ("enqueue --rrule FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30 --sample ok", &["--rrule", "never occurs"]),
+        ("enqueue --cron @daily --tz Mars/Olympus --sample ok", &["--tz", "Mars/Olympus"]),
         ("enqueue --in 1s --dtstart x --sample ok", &["--dtstart", "--rrule"]),
         ("enqueue --sample perhaps", &["--sample", "ok,500"]),
         ("enqueue --after , --sample ok", &["--after", "42,nightly"]),
@@ -58,15 +48,9 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("enqueue --in 1s --count 3 --sample ok", &["--count", "--every"]),
         ("enqueue --in 1s --jitter 3s --sample ok", &["--jitter", "--cron"]),
         ("enqueue --every 1s --jitter x --sample ok", &["--jitter", "90m"]),
-        (
-            "enqueue --every 1s --expires 2027-01-01T00:00Z --sample ok",
-            &["--expires", "--at"],
-        ),
+        ("enqueue --every 1s --expires 2027-01-01T00:00Z --sample ok", &["--expires", "--at"]),
         ("enqueue --every 1s --until noon --sample ok", &["--until", "2027"]),
-        (
-            "enqueue --every 1s --not-before noon --sample ok",
-            &["--not-before", "2027"],
-        ),
+        ("enqueue --every 1s --not-before noon --sample ok", &["--not-before", "2027"]),
         ("enqueue --every 1s --count 0 --sample ok", &["--count", "at least 1"]),
         (
             "enqueue --every 1s --not-before 2027-02-01T00:00Z --until 2027-01-01T00:00Z --sample ok",
@@ -79,73 +63,31 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
         ("backfill 1 --from noon --to 2027-01-01T00:00Z", &["--from", "2027"]),
         ("enqueue --dir x --sample ok", &["--dir", "CMD"]),
         ("enqueue --before 15m --in 1h --sample ok", &["--before", "--at"]),
-        (
-            "enqueue --at 2030-01-01T09:00:00Z --before early --sample ok",
-            &["--before", "early", "90m"],
-        ),
-        (
-            "enqueue --mail-to 'Ann <ann@x.org>' --subject s",
-            &["--mail-to", "Ann <ann@x.org>", "ann@example.org"],
-        ),
-        (
-            "enqueue --mail-to a@x.org --mail-cc bob --subject s",
-            &["--mail-cc", "bob", "ann@example.org"],
-        ),
-        (
-            "enqueue --mail-to a@x.org --mail-from me --subject s",
-            &["--mail-from", "me", "ann@example.org"],
-        ),
+        ("enqueue --at 2030-01-01T09:00:00Z --before early --sample ok", &["--before", "early", "90m"]),
+        ("enqueue --mail-to 'Ann <ann@x.org>' --subject s", &["--mail-to", "Ann <ann@x.org>", "ann@example.org"]),
+        ("enqueue --mail-to a@x.org --mail-cc bob --subject s", &["--mail-cc", "bob", "ann@example.org"]),
+        ("enqueue --mail-to a@x.org --mail-from me --subject s", &["--mail-from", "me", "ann@example.org"]),
         ("enqueue --mail-to a@x.org", &["--subject", "Backup is due"]),
-        (
-            "enqueue --mail-to a@x.org --subject 'a\nBcc: x@y'",
-            &["--subject", "Bcc", "one line"],
-        ),
-        (
-            "enqueue --mail-to a@x.org --subject s --text @/no/such/file",
-            &["--text", "/no/such/file"],
-        ),
+        ("enqueue --mail-to a@x.org --subject 'a\nBcc: x@y'", &["--subject", "Bcc", "one line"]),
+        ("enqueue --mail-to a@x.org --subject s --text @/no/such/file", &["--text", "/no/such/file"]),
         ("enqueue --subject s --sample ok", &["--subject", "--mail-to"]),
         ("enqueue --http http://x --expect (ok", &["--expect", "(ok", "ok|done"]),
         ("enqueue --expect ok --sample ok", &["--expect", "--http"]),
-        (
-            "enqueue --queue q --payload '{width: 640}'",
-            &["--payload", "not JSON", "640"],
-        ),
-        (
-            "enqueue --queue q --payload @/no/such/file",
-            &["--payload", "/no/such/file"],
-        ),
+        ("enqueue --queue q --payload '{width: 640}'", &["--payload", "not JSON", "640"]),
+        ("enqueue --queue q --payload @/no/such/file", &["--payload", "/no/such/file"]),
         ("enqueue --payload 1 --sample ok", &["--payload", "--queue"]),
-        (
-            "enqueue --http http://x --http-timeout soon",
-            &["--http-timeout", "soon", "90m"],
-        ),
-        (
-            "enqueue --http http://x --http-status 99",
-            &["--http-status", "99", "HTTP status"],
-        ),
-        (
-            "enqueue --http http://x --header nonsense",
-            &["--header", "nonsense", "Name: value"],
-        ),
+        ("enqueue --http http://x --http-timeout soon", &["--http-timeout", "soon", "90m"]),
+        ("enqueue --http http://x --http-status 99", &["--http-status", "99", "HTTP status"]),
+        ("enqueue --http http://x --header nonsense", &["--header", "nonsense", "Name: value"]),
         ("enqueue --user 'a b' -- ls", &["--user", "a b", "backup"]),
         ("enqueue --limit-cpu 1500ms -- ls", &["--limit-cpu", "1500ms", "90s"]),
         ("enqueue --limit-memory 9x -- ls", &["--limit-memory", "9x", "512M"]),
         ("enqueue --limit-memory 9K -- ls", &["--limit-memory", "9216", "64 MiB"]),
         ("enqueue --limit-files 2 -- ls", &["--limit-files", "2", "at least 4"]),
         ("enqueue --limit-files 9 --sample ok", &["--limit-files", "CMD"]),
-        (
-            "enqueue --notify a,b --sample ok",
-            &["--notify", "name of a channel", "mailto:ann@example.org"],
-        ),
-        (
-            "enqueue --notify sometimes=https://x --sample ok",
-            &["--notify", "sometimes", "end=TO"],
-        ),
-        (
-            "enqueue --notify mailto:ann --sample ok",
-            &["--notify", "\"ann\"", "ann@example.org"],
-        ),
+        ("enqueue --notify a,b --sample ok", &["--notify", "name of a channel", "mailto:ann@example.org"]),
+        ("enqueue --notify sometimes=https://x --sample ok", &["--notify", "sometimes", "end=TO"]),
+        ("enqueue --notify mailto:ann --sample ok", &["--notify", "\"ann\"", "ann@example.org"]),
         ("enqueue --notify ftp://x --sample ok", &["--notify", "ftp://x", "http"]),
         ("enqueue --http 'GET nowhere'", &["--http", "http"]),
         (&format!("enqueue --name {long} --sample ok"), &["name", "257", "256"]),
@@ -203,37 +145,22 @@ async fn refusal_exits_with_1_and_not_found_with_4() {
     let cluster = start_node().await;
     let ran = run(&cluster, "enqueue --at 2020-01-01T00:00:00Z --sample ok").await;
     ran.expect_failure(1, &["--late-ok"]);
-    for arguments in [
-        "get 9",
-        "get nobody",
-        "get 9:1",
-        "dequeue 9",
-        "run 9",
-        "cancel 9:1",
-        "runs 9",
-        "logs 9:1",
-        "logs 9",
-        "wait 9",
-    ] {
+    for arguments in
+        ["get 9", "get nobody", "get 9:1", "dequeue 9", "run 9", "cancel 9:1", "runs 9", "logs 9:1", "logs 9", "wait 9"]
+    {
         assert_fails(&cluster, arguments, 4, &["does not exist"]).await;
     }
     // The first failure decides, the rest is done all the same.
     run_ok(&cluster, "enqueue --manual --name here --sample ok").await;
     let ran = run(&cluster, "dequeue nobody here").await;
     assert_eq!(ran.code, 4, "{ran:?}");
-    assert!(
-        ran.stdout.contains("TERMINATED") && ran.stderr.contains("nobody"),
-        "{ran:?}"
-    );
+    assert!(ran.stdout.contains("TERMINATED") && ran.stderr.contains("nobody"), "{ran:?}");
 }
 
 #[tokio::test]
 async fn unreachable_cluster_exits_with_3_and_lists_endpoints() {
     let ran = run_at("127.0.0.1:1,127.0.0.1:2", "status --deadline 300ms", b"").await;
-    ran.expect_failure(
-        3,
-        &["127.0.0.1:1: Connection refused", "127.0.0.1:2: Connection refused"],
-    );
+    ran.expect_failure(3, &["127.0.0.1:1: Connection refused", "127.0.0.1:2: Connection refused"]);
 }
 
 #[tokio::test]
@@ -243,11 +170,7 @@ async fn control_sequences_from_cluster_are_escaped() {
     let refusal = failure(v1::FailureKind::WrongState, format!("bad {evil}"));
     cluster.inject_node_faults(0, [Fault::Refuse(refusal)]);
     assert_fails(&cluster, "resume x", 1, &["bad \\u{1b}]0;owned\\u{7}"]).await;
-    run_ok(
-        &cluster,
-        &format!("enqueue --manual --description '{evil}' --sample ok"),
-    )
-    .await;
+    run_ok(&cluster, &format!("enqueue --manual --description '{evil}' --sample ok")).await;
     let shown = run_ok(&cluster, "get 1").await;
     assert!(shown.contains("\\u{1b}]0;owned"), "{shown}");
     let json = run_json(&cluster, "get 1 -o json").await;

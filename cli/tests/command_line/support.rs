@@ -110,10 +110,7 @@ impl User {
     pub(crate) fn add_context(&self, name: &str, key: &ClusterKey) {
         let environment = |wanted: &str| (wanted == "XDG_CONFIG_HOME").then(|| self.home.path().as_os_str().to_owned());
         let file = paths::contexts_file_path(&environment).expect("a path");
-        let context = ClusterLogin {
-            endpoints: vec!["127.0.0.1:1".to_owned()],
-            token: key.admin_token(),
-        };
+        let context = ClusterLogin { endpoints: vec!["127.0.0.1:1".to_owned()], token: key.admin_token() };
         let known = SavedClusterLogins::update(&file, |contexts| {
             contexts.contexts.insert(name.to_owned(), context);
             contexts.current = Some(name.to_owned());
@@ -124,18 +121,14 @@ impl User {
     /// Runs a command that can create a cluster key of this user.
     pub(crate) async fn run_with_own_key(&self, endpoints: &str, line: &str) -> CliOutput {
         let mut command = command(endpoints, line);
-        command
-            .env_remove("SCHED_TOKEN")
-            .env("XDG_STATE_HOME", self.home.path());
+        command.env_remove("SCHED_TOKEN").env("XDG_STATE_HOME", self.home.path());
         run_to_completion(command, b"").await
     }
 
     /// Runs a command. Without `endpoints`, the context says where the cluster is.
     pub(crate) async fn run(&self, endpoints: &str, line: &str, input: &str) -> CliOutput {
         let mut command = command(endpoints, line);
-        command
-            .env_remove("SCHED_TOKEN")
-            .env("XDG_CONFIG_HOME", self.home.path());
+        command.env_remove("SCHED_TOKEN").env("XDG_CONFIG_HOME", self.home.path());
         run_to_completion(command, input.as_bytes()).await
     }
 
@@ -153,12 +146,8 @@ impl User {
 }
 
 pub(crate) async fn run_to_completion(mut command: Command, input: &[u8]) -> CliOutput {
-    let mut child = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .stderr(Stdio::piped())
-        .spawn()
-        .expect("starts");
+    let mut child =
+        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("starts");
     let mut stdin = child.stdin.take().expect("piped");
     // One that refuses early reads nothing.
     let _ = stdin.write_all(input).await;
@@ -217,9 +206,7 @@ pub(crate) async fn assert_fails_without_cluster(line: &str, code: i32, parts: &
 }
 
 fn golden_path(name: &str) -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR"))
-        .join("tests/command_line/golden")
-        .join(name)
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/command_line/golden").join(name)
 }
 
 /// Returns what [`assert_golden`] compares with.

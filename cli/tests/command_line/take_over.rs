@@ -30,11 +30,7 @@ esac
 
 /// Returns a user that the node's commands can have. It stands for `ann` in the machine's files.
 fn user() -> String {
-    let own = std::process::Command::new("id")
-        .arg("-un")
-        .output()
-        .expect("a program")
-        .stdout;
+    let own = std::process::Command::new("id").arg("-un").output().expect("a program").stdout;
     match String::from_utf8_lossy(&own).trim() {
         "root" => "daemon".to_owned(),
         own => own.to_owned(),
@@ -61,10 +57,7 @@ impl Machine {
         for (path, text) in [
             (CRONTAB_PATH, CRONTAB),
             ("etc/systemd/system/clean.timer", "[Timer]\nOnCalendar=yearly\n"),
-            (
-                "etc/systemd/system/clean.service",
-                "[Service]\nUser=ann\nExecStart=/bin/true\n",
-            ),
+            ("etc/systemd/system/clean.service", "[Service]\nUser=ann\nExecStart=/bin/true\n"),
             ("bin/systemctl", SYSTEMCTL),
             ("state", "ActiveState=active\n"),
             ("properties", ""),
@@ -89,9 +82,7 @@ impl Machine {
     }
 
     fn read(&self, path: &str) -> String {
-        std::fs::read_to_string(self.path(path))
-            .expect("readable")
-            .replace(&format!(" {} ", user()), " ann ")
+        std::fs::read_to_string(self.path(path)).expect("readable").replace(&format!(" {} ", user()), " ann ")
     }
 
     async fn run(&self, line: &str) -> CliOutput {
@@ -177,12 +168,7 @@ async fn failed_check_changes_neither_machine_nor_cluster() {
     };
     refuses(&CRON.replace("web1", "web2"), 1, "no worker with host=web2").await;
     refuses(&format!("{CRON} Cargo.toml"), 2, "not a file that this machine runs").await;
-    refuses(
-        &format!("{CRON} --endpoint 127.0.0.1:1 --deadline 200ms"),
-        3,
-        "127.0.0.1:1",
-    )
-    .await;
+    refuses(&format!("{CRON} --endpoint 127.0.0.1:1 --deadline 200ms"), 3, "127.0.0.1:1").await;
     refuses("import dkron", 2, "only for crontab and systemd").await;
     machine.write(CRONTAB_PATH, &format!("{CRONTAB}@daily bob other\n"));
     refuses(CRON, 1, "bob").await;
@@ -196,10 +182,7 @@ async fn failed_take_over_gives_back_its_own_jobs_and_keeps_earlier_ones() {
     let machine = Machine::start().await;
     machine.take_over(CRON).await.expect_success();
     let before = (machine.read(CRONTAB_PATH), machine.read(RECORD));
-    machine.write(
-        "etc/systemd/system/a.timer",
-        "[Timer]\nOnCalendar=yearly\nUnit=clean.service\n",
-    );
+    machine.write("etc/systemd/system/a.timer", "[Timer]\nOnCalendar=yearly\nUnit=clean.service\n");
     machine.write("hook", "[ $1 = a.timer ]");
     let ran = machine.take_over(&format!("{TIMERS} -o json")).await;
     ran.expect_failure(1, &["is rolled back", "systemctl stop"]);
@@ -207,11 +190,7 @@ async fn failed_take_over_gives_back_its_own_jobs_and_keeps_earlier_ones() {
     assert!(!machine.path(DROP_IN).exists() && !machine.path("etc/systemd/system/a.timer.d").exists());
     assert_eq!(machine.read("state"), "ActiveState=active\n");
     let states = machine.states().await;
-    assert_eq!(
-        states.iter().filter(|state| **state == "QUEUED").count(),
-        2,
-        "{states:?}"
-    );
+    assert_eq!(states.iter().filter(|state| **state == "QUEUED").count(), 2, "{states:?}");
 }
 
 #[tokio::test]
@@ -221,14 +200,7 @@ async fn interrupted_take_over_is_completed_with_the_latest_pending_occurrence()
     // The rollback cannot write the record.
     machine.write("hook", &format!("mv {RECORD} saved; mkdir {RECORD}; exit 1"));
     let ran = machine.take_over(&format!("{TIMERS} -o json")).await;
-    ran.expect_failure(
-        1,
-        &[
-            "is incomplete",
-            "originals of web1.clean are switched off",
-            "import undo",
-        ],
-    );
+    ran.expect_failure(1, &["is incomplete", "originals of web1.clean are switched off", "import undo"]);
     assert!(machine.states().await.is_empty());
 
     machine.write("hook", "");
@@ -250,19 +222,13 @@ async fn undo_starts_the_timer_with_the_stamp_of_its_last_start() {
     let last = last.replace('T', " ").replace(".000Z", " UTC");
     for is_persistent in [true, false] {
         let persistent = if is_persistent { "yes" } else { "no" };
-        machine.write(
-            "properties",
-            &format!("Persistent={persistent}\nLastTriggerUSec=Mon {last}\n"),
-        );
+        machine.write("properties", &format!("Persistent={persistent}\nLastTriggerUSec=Mon {last}\n"));
         machine.take_over(TIMERS).await.expect_success();
         assert!(machine.path(DROP_IN).exists());
         machine.run("import undo").await.expect_success();
         assert!(!machine.path(DROP_IN).exists());
         assert_eq!(machine.read("started"), format!("{second}\n[Timer]\nPersistent=true\n"));
-        assert_eq!(
-            machine.path("var/lib/systemd/timers/stamp-clean.timer").exists(),
-            is_persistent
-        );
+        assert_eq!(machine.path("var/lib/systemd/timers/stamp-clean.timer").exists(), is_persistent);
     }
 }
 
@@ -283,10 +249,6 @@ async fn undo_does_not_repeat_a_run_for_each_worker_that_has_started() {
     let waits = cluster.wait_for_json("a failed try", &get_child, limit, |run| run["pending"] == "delayed");
     waits.await.expect("a child");
     machine.run("import undo").await.expect_success();
-    let stamp = machine
-        .read("started")
-        .lines()
-        .next()
-        .and_then(|line| line.parse::<u64>().ok());
+    let stamp = machine.read("started").lines().next().and_then(|line| line.parse::<u64>().ok());
     assert!(stamp >= Some(second), "{stamp:?}");
 }

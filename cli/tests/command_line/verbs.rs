@@ -42,81 +42,41 @@ async fn every_flag_of_enqueue_reaches_the_cluster() {
     let rest = "--namespace n --name x --label a=b --label c=d=e --owner o --description text --dir . --env K=V --stdin in \
                 --success-code 0 --success-code 7 --keep-processes";
     let spec = enqueue_and_read_spec(&cluster, &format!("{first} {rest} -- cat -n")).await;
-    let Schedule::Rrule {
-        rules,
-        dtstart,
-        rdates,
-        zone,
-        ..
-    } = &spec.schedule
-    else {
+    let Schedule::Rrule { rules, dtstart, rdates, zone, .. } = &spec.schedule else {
         panic!("{:?}", spec.schedule);
     };
     assert_eq!((rules.len(), rdates.len(), zone.as_str()), (2, 1, "Europe/Zurich"));
-    assert_eq!(
-        dtstart.to_string(),
-        "2026-12-31T23:00:00.000Z",
-        "a date is local in --tz"
-    );
+    assert_eq!(dtstart.to_string(), "2026-12-31T23:00:00.000Z", "a date is local in --tz");
     let bounds = &spec.bounds;
     assert_eq!(
         [bounds.not_before, bounds.until].map(|at| at.expect("given").to_string()),
         ["2027-01-01T23:00:00.000Z", "2027-05-31T22:00:00.000Z"]
     );
-    assert_eq!(
-        (bounds.count, bounds.jitter.map(|jitter| jitter.ms)),
-        (Some(9), Some(30_000))
-    );
-    assert_eq!(
-        (bounds.calendars.join(","), bounds.on_closed),
-        ("holidays".to_owned(), ClosedTimePolicy::Before)
-    );
-    assert_eq!(
-        (spec.namespace.as_str(), spec.name.as_deref(), spec.owner.as_str()),
-        ("n", Some("x"), "o")
-    );
+    assert_eq!((bounds.count, bounds.jitter.map(|jitter| jitter.ms)), (Some(9), Some(30_000)));
+    assert_eq!((bounds.calendars.join(","), bounds.on_closed), ("holidays".to_owned(), ClosedTimePolicy::Before));
+    assert_eq!((spec.namespace.as_str(), spec.name.as_deref(), spec.owner.as_str()), ("n", Some("x"), "o"));
     assert_eq!(spec.labels["c"], "d=e");
     let command = command_action(&spec);
     let here = std::env::current_dir().expect("a folder");
-    assert_eq!(
-        command.dir.as_deref(),
-        here.to_str(),
-        "--dir . is the folder of the caller"
-    );
+    assert_eq!(command.dir.as_deref(), here.to_str(), "--dir . is the folder of the caller");
     assert_eq!(
         (command.argv.join(" "), command.env["K"].as_str(), &command.stdin[..]),
         ("cat -n".to_owned(), "V", &b"in"[..])
     );
-    assert_eq!(
-        (command.success_codes.as_slice(), command.keep_processes),
-        (&[0, 7][..], true)
-    );
+    assert_eq!((command.success_codes.as_slice(), command.keep_processes), (&[0, 7][..], true));
 }
 
 #[tokio::test]
 async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     let cluster = Fixture::start();
-    let schedule = async |flags: &str| {
-        enqueue_and_read_spec(&cluster, &format!("{flags} --sample ok"))
-            .await
-            .schedule
-    };
+    let schedule = async |flags: &str| enqueue_and_read_spec(&cluster, &format!("{flags} --sample ok")).await.schedule;
     assert_eq!(schedule("").await, Schedule::Now);
     assert_eq!(schedule("--in 1h30m").await, Schedule::In { delay_ms: 5_400_000 });
-    assert_eq!(
-        schedule("--at 2027-01-15T08:00:00Z").await,
-        Schedule::At(Timestamp::from_millis(BASE_TIME_MS))
-    );
+    assert_eq!(schedule("--at 2027-01-15T08:00:00Z").await, Schedule::At(Timestamp::from_millis(BASE_TIME_MS)));
     assert_eq!(schedule("--manual").await, Schedule::Manual);
-    let alarm = Schedule::Before {
-        event: Timestamp::from_millis(BASE_TIME_MS),
-        before_ms: 900_000,
-    };
+    let alarm = Schedule::Before { event: Timestamp::from_millis(BASE_TIME_MS), before_ms: 900_000 };
     assert_eq!(schedule("--at 2027-01-15T08:00:00Z --before 15m").await, alarm);
-    let every = Schedule::Every {
-        every_ms: 300_000,
-        anchor: Timestamp::from_millis(BASE_TIME_MS),
-    };
+    let every = Schedule::Every { every_ms: 300_000, anchor: Timestamp::from_millis(BASE_TIME_MS) };
     assert_eq!(schedule("--every 5m --anchor 2027-01-15T08:00:00Z").await, every);
     // No dtstart is sent: the leader says when the rule begins. Here it is read as `T`.
     let Schedule::Rrule { dtstart, .. } = schedule("--rrule FREQ=MINUTELY;BYSECOND=40").await else {
@@ -127,14 +87,8 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
     let flags = "--http 'post http://x/y' --header 'A: b: c' --header D:e --body {} --http-status 202 \
                  --http-timeout 5s --keep-result --expect ok|done --expect-header 'Content-Type: ^a/(b|c)$'";
     let http = http_action(&enqueue_and_read_spec(&cluster, flags).await);
-    assert_eq!(
-        (http.method.as_str(), http.url.as_str(), &http.body[..]),
-        ("POST", "http://x/y", &b"{}"[..])
-    );
-    let header = |name: &str, value: &str| Header {
-        name: name.to_owned(),
-        value: value.to_owned(),
-    };
+    assert_eq!((http.method.as_str(), http.url.as_str(), &http.body[..]), ("POST", "http://x/y", &b"{}"[..]));
+    let header = |name: &str, value: &str| Header { name: name.to_owned(), value: value.to_owned() };
     assert_eq!(http.headers, [header("A", "b: c"), header("D", "e")]);
     assert_eq!((http.success_statuses, http.timeout_ms), (vec![202], Some(5_000)));
     assert_eq!((http.expect.as_deref(), http.keep_result), (Some("ok|done"), true));
@@ -169,13 +123,7 @@ async fn schedule_and_action_kinds_are_sent_to_the_cluster() {
         })
     );
     let sample = action("--sample fail,250").await;
-    assert_eq!(
-        sample,
-        Action::Sample(SampleAction {
-            duration_ms: 250,
-            ..SampleAction::default()
-        })
-    );
+    assert_eq!(sample, Action::Sample(SampleAction { duration_ms: 250, ..SampleAction::default() }));
     let Action::Command(command) = action("-- /bin/sh -c 'date >> out.txt'").await else {
         panic!("no command");
     };
@@ -217,10 +165,7 @@ async fn a_file_is_applied_again_without_effect() {
     let enqueue = format!("-o json enqueue -f '{path}'");
     let results = |json: &serde_json::Value| -> Vec<(u64, String)> {
         let row = |row: &serde_json::Value| {
-            (
-                row["id"].as_u64().expect("id"),
-                row["result"].as_str().expect("result").to_owned(),
-            )
+            (row["id"].as_u64().expect("id"), row["result"].as_str().expect("result").to_owned())
         };
         json.as_array().expect("a list").iter().map(row).collect()
     };
@@ -236,12 +181,8 @@ async fn a_file_is_applied_again_without_effect() {
         "relative to the file"
     );
 
-    std::fs::write(
-        path,
-        FILE.replace("0 2 * * *", "0 3 * * *")
-            .replace("sample: ok", "sample: fail"),
-    )
-    .expect("writable");
+    std::fs::write(path, FILE.replace("0 2 * * *", "0 3 * * *").replace("sample: ok", "sample: fail"))
+        .expect("writable");
     let changed = run_json(&cluster, &enqueue).await;
     assert_eq!(results(&changed), each_task_is("updated"));
     let again = run_json(&cluster, &enqueue).await;
@@ -260,33 +201,22 @@ async fn file_with_invalid_task_sends_nothing() {
 #[tokio::test]
 async fn large_file_is_submitted_in_batches() {
     let cluster = Fixture::start();
-    let text: String = (0..2_500)
-        .map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n"))
-        .collect();
+    let text: String =
+        (0..2_500).map(|n| format!("- {{name: t{n}, schedule: {{manual: true}}, action: {{sample: ok}}}}\n")).collect();
     let ran = run_with_input(&cluster, "-o json enqueue -f -", text.as_bytes()).await;
     assert_eq!(ran.stderr, "", "no bar without a terminal");
     let json: serde_json::Value = serde_json::from_str(&ran.stdout).expect("JSON");
     assert_eq!(json.as_array().expect("a list").len(), 2_500);
-    assert!(
-        cluster.received_calls().len() <= 4,
-        "{:?}",
-        cluster.received_calls().len()
-    );
+    assert!(cluster.received_calls().len() <= 4, "{:?}", cluster.received_calls().len());
 }
 
 #[tokio::test]
 async fn lists_are_read_in_pages_up_to_their_limit() {
     let cluster = start_node().await;
-    let text: String = (0..30)
-        .map(|_| "- {schedule: {manual: true}, action: {sample: ok}}\n")
-        .collect();
+    let text: String = (0..30).map(|_| "- {schedule: {manual: true}, action: {sample: ok}}\n").collect();
     run_ok_with_input(&cluster, "enqueue -f -", text.as_bytes()).await;
     let ids = |json: serde_json::Value| -> Vec<u64> {
-        json.as_array()
-            .expect("a list")
-            .iter()
-            .filter_map(|task| task["id"].as_u64())
-            .collect()
+        json.as_array().expect("a list").iter().filter_map(|task| task["id"].as_u64()).collect()
     };
     let first = run(&cluster, "-o json list --limit 7").await;
     first.assert_stderr_contains("--limit 0");
@@ -303,11 +233,7 @@ async fn logs_writes_raw_output_to_a_pipe() {
     assert_eq!(run_ok(&cluster, "logs 1:2").await, expected);
     assert_eq!(run_ok(&cluster, "logs 1:2 -f").await, expected);
 
-    assert_eq!(
-        run_ok(&cluster, "logs report").await,
-        expected,
-        "a task stands for its newest run"
-    );
+    assert_eq!(run_ok(&cluster, "logs report").await, expected, "a task stands for its newest run");
 }
 
 #[tokio::test]
@@ -316,13 +242,7 @@ async fn wait_prints_final_state_and_sets_exit_code() {
     let failed = run(&cluster, "wait 1:2").await;
     assert_eq!((failed.code, failed.stdout.as_str()), (1, "FAILED\n"));
     failed.assert_stderr_contains("exit code 3");
-    cluster.state().runs.insert(
-        (1, 2),
-        v1::Run {
-            state: v1::RunState::Finished.into(),
-            ..full_run()
-        },
-    );
+    cluster.state().runs.insert((1, 2), v1::Run { state: v1::RunState::Finished.into(), ..full_run() });
     assert_eq!(run_ok(&cluster, "wait 1:2").await, "FINISHED\n");
     let late = run(&cluster, "wait report --timeout 10ms").await;
     assert_eq!((late.code, late.stdout.as_str()), (1, "RUNNING\n"));
@@ -341,26 +261,16 @@ async fn the_scheduler_is_stopped_cleared_and_started() {
     assert_eq!(cluster.executed_requests::<v1::ShutdownRequest>()[0].message, "moving");
     assert!(cluster.received_calls().contains(&Call::Start));
     cluster.set_finding(v1::Severity::Error);
-    assert_eq!(
-        run(&cluster, "check").await.code,
-        1,
-        "an error is told by the exit code"
-    );
+    assert_eq!(run(&cluster, "check").await.code, 1, "an error is told by the exit code");
 }
 
 #[tokio::test]
 async fn after_flag_accepts_task_ids_and_names() {
     let cluster = Fixture::start();
-    let spec = enqueue_and_read_spec(
-        &cluster,
-        "--after 42,fetch --on any --expires 2027-01-01T00:00Z --sample ok",
-    )
-    .await;
+    let spec =
+        enqueue_and_read_spec(&cluster, "--after 42,fetch --on any --expires 2027-01-01T00:00Z --sample ok").await;
     assert_eq!(spec.schedule.to_string(), "after 42,fetch on any");
-    assert_eq!(
-        spec.bounds.expires.expect("given").to_string(),
-        "2027-01-01T00:00:00.000Z"
-    );
+    assert_eq!(spec.bounds.expires.expect("given").to_string(), "2027-01-01T00:00:00.000Z");
     let spec = enqueue_and_read_spec(&cluster, "--after-each 42,fetch --sample ok").await;
     assert_eq!(spec.schedule.to_string(), "after each 42,fetch on success");
 }

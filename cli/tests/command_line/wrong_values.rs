@@ -27,14 +27,7 @@ const fn invalid_case(
     value: &'static str,
     right: &'static str,
 ) -> InvalidValueCase {
-    InvalidValueCase {
-        verb,
-        flag,
-        beside,
-        value,
-        shown: value,
-        right,
-    }
+    InvalidValueCase { verb, flag, beside, value, shown: value, right }
 }
 
 /// Of `enqueue`, with an action.
@@ -72,18 +65,10 @@ const NAME: &str = "\"nightly\"";
 pub(crate) fn invalid_value_cases() -> Vec<InvalidValueCase> {
     let of_policy = |policy: &PolicyField| InvalidValueCase {
         right: policy.example,
-        ..enqueue_case(
-            policy.name.replace('_', "-").leak(),
-            "--sample ok",
-            "no such value,",
-            "",
-        )
+        ..enqueue_case(policy.name.replace('_', "-").leak(), "--sample ok", "no such value,", "")
     };
-    let mut rows: Vec<InvalidValueCase> = POLICIES
-        .iter()
-        .filter(|policy| policy.value_kind() != PolicyValueKind::Flag)
-        .map(of_policy)
-        .collect();
+    let mut rows: Vec<InvalidValueCase> =
+        POLICIES.iter().filter(|policy| policy.value_kind() != PolicyValueKind::Flag).map(of_policy).collect();
     rows.extend_from_slice(INVALID_VALUE_CASES);
     rows
 }
@@ -103,10 +88,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("every", "--sample ok", "soon", DURATION),
     enqueue_case("every", "--sample ok", "1ms", "5m"),
     enqueue_case("anchor", "--sample ok --every 1h", "noon", INSTANT),
-    with_displayed_value(
-        "99",
-        enqueue_case("cron", "--sample ok", "99 * * * *", "0 to 59, for example 30"),
-    ),
+    with_displayed_value("99", enqueue_case("cron", "--sample ok", "99 * * * *", "0 to 59, for example 30")),
     enqueue_case("cron", "--sample ok", "0 9 * *", "30 9 * * MON-FRI"),
     with_displayed_value("OFTEN", enqueue_case("rrule", "--sample ok", "FREQ=OFTEN", "DAILY")),
     enqueue_case("dtstart", "--sample ok --rrule FREQ=DAILY", "noon", INSTANT),
@@ -145,18 +127,10 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("network", "--image alpine", "a b", "host"),
     missing_file_case("kubernetes", "", "@/no/such/file"),
     enqueue_case("expect-header", "--http http://x", "nonsense", "Content-Type: json"),
-    with_displayed_value(
-        "nowhere",
-        enqueue_case("http", "", "GET nowhere", "https://example.org/hook"),
-    ),
+    with_displayed_value("nowhere", enqueue_case("http", "", "GET nowhere", "https://example.org/hook")),
     enqueue_case("header", "--http http://x", "nonsense", "Name: value"),
     missing_file_case("header", "--http http://x", "Name: @/no/such/file"),
-    enqueue_case(
-        "secret-header",
-        "--http http://x",
-        "nonsense",
-        "Authorization=Bearer {api}",
-    ),
+    enqueue_case("secret-header", "--http http://x", "nonsense", "Authorization=Bearer {api}"),
     missing_file_case("body", "--http http://x", "@/no/such/file"),
     enqueue_case("http-status", "--http http://x", "x", NUMBER),
     enqueue_case("http-timeout", "--http http://x", "soon", DURATION),
@@ -169,10 +143,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     enqueue_case("mail-to", "--subject s", "Ann <ann@x.org>", "ann@example.org"),
     enqueue_case("mail-cc", "--mail-to a@x.org --subject s", "bob", "ann@example.org"),
     enqueue_case("mail-from", "--mail-to a@x.org --subject s", "me", "ann@example.org"),
-    with_displayed_value(
-        "a\\nBcc: x@y",
-        enqueue_case("subject", "--mail-to a@x.org", "a\nBcc: x@y", "one line"),
-    ),
+    with_displayed_value("a\\nBcc: x@y", enqueue_case("subject", "--mail-to a@x.org", "a\nBcc: x@y", "one line")),
     missing_file_case("text", "--mail-to a@x.org --subject s", "@/no/such/file"),
     // Policies, where a value is nearly right.
     enqueue_case("missed", "--sample ok", "all:0", "1 to 1000"),
@@ -196,25 +167,13 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("update", "to-revision", "1", "x", NUMBER),
     invalid_case("revisions", "diff", "1", "x", NUMBER),
     invalid_case("delete-history", "before", "1 --yes", "noon", INSTANT),
-    invalid_case(
-        "delete-history",
-        "tz",
-        "1 --yes --before 2027-01-01",
-        "Mars/Olympus",
-        ZONE,
-    ),
+    invalid_case("delete-history", "tz", "1 --yes --before 2027-01-01", "Mars/Olympus", ZONE),
     invalid_case("delete-history", "state", "1 --yes", "SLEEPING", "finished"),
     invalid_case("run", "param", "1", "nonsense", "gpu=yes"),
     invalid_name_case("run", "request-id", "1"),
     invalid_case("backfill", "from", "1 --to 2027-01-01T00:00Z", "noon", INSTANT),
     invalid_case("backfill", "to", "1 --from 2027-01-01T00:00Z", "noon", INSTANT),
-    invalid_case(
-        "backfill",
-        "tz",
-        "1 --from 2027-01-01 --to 2027-01-02",
-        "Mars/Olympus",
-        ZONE,
-    ),
+    invalid_case("backfill", "tz", "1 --from 2027-01-01 --to 2027-01-02", "Mars/Olympus", ZONE),
     invalid_case("resolve", "as", "1:1", "done", "finished"),
     invalid_case("pause", "until", "1", "noon", INSTANT),
     invalid_case("pause", "label", "", "nonsense", "gpu=yes"),
@@ -259,24 +218,12 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("next", "count", "--cron @daily", "10001", NUMBER),
     invalid_case("show spool", "limit", "", "x", NUMBER),
     invalid_case("calendar set", "day", "c", "tomorrow", "2027-12-24..2027-12-26"),
-    invalid_case(
-        "calendar set",
-        "day",
-        "c",
-        "2027-12-26..2027-12-24",
-        "2027-12-24..2027-12-26",
-    ),
+    invalid_case("calendar set", "day", "c", "2027-12-26..2027-12-24", "2027-12-24..2027-12-26"),
     invalid_case("calendar set", "interval", "c", "noon/2027-01-01", INSTANT),
     invalid_case("calendar set", "tz", "c", "Mars/Olympus", ZONE),
     invalid_case("calendar import", "from", "c /no/such/file", "noon", INSTANT),
     invalid_case("calendar import", "until", "c /no/such/file", "noon", INSTANT),
-    invalid_case(
-        "calendar import",
-        "open",
-        "c /no/such/file",
-        "tomorrow",
-        "2027-12-24..2027-12-26",
-    ),
+    invalid_case("calendar import", "open", "c /no/such/file", "tomorrow", "2027-12-24..2027-12-26"),
     invalid_case("calendar import", "open", "c /no/such/file", "noon/2027-01-01", INSTANT),
     invalid_case("calendar import", "url", "c", "webcal://example.org", "https://"),
     invalid_case("calendar import", "tz", "c /no/such/file", "Mars/Olympus", ZONE),
@@ -315,13 +262,7 @@ const INVALID_VALUE_CASES: &[InvalidValueCase] = &[
     invalid_case("namespace set", "running-max", "shop", "x", NUMBER),
     invalid_name_case("namespace set", "notify", "shop"),
     invalid_case("channel set", "format", "ops https://example.org", "irc", "slack"),
-    invalid_case(
-        "cluster backup",
-        "passphrase-file",
-        "backup.sched",
-        "/no/such/file",
-        "No such file",
-    ),
+    invalid_case("cluster backup", "passphrase-file", "backup.sched", "/no/such/file", "No such file"),
     invalid_name_case("secret set", "hosts", "db"),
     invalid_case("ui", "port", "", "x", NUMBER),
     invalid_case("audit", "since", "", "noon", INSTANT),

@@ -53,13 +53,7 @@ impl Default for LeaderContact {
 impl LeaderContact {
     /// Returns no contact.
     pub fn new() -> Self {
-        Self {
-            lease: Duration::ZERO,
-            last: None,
-            has_session: false,
-            outstanding: VecDeque::new(),
-            next_seq: 1,
-        }
+        Self { lease: Duration::ZERO, last: None, has_session: false, outstanding: VecDeque::new(), next_seq: 1 }
     }
 
     /// A Hello sent at `sent` was answered by Welcome. Heartbeats of an earlier stream are never acknowledged any more.
@@ -111,10 +105,7 @@ impl LeaderContact {
             return LeaderContactPhase::GivenUp;
         };
         let age = now.saturating_sub(last);
-        let passed = PHASE_THRESHOLDS
-            .iter()
-            .rev()
-            .find(|(tenths, _)| age >= self.lease_tenths_as_duration(*tenths));
+        let passed = PHASE_THRESHOLDS.iter().rev().find(|(tenths, _)| age >= self.lease_tenths_as_duration(*tenths));
         passed.map_or(LeaderContactPhase::Good, |(_, phase)| *phase)
     }
 
@@ -159,10 +150,7 @@ mod tests {
         ];
         for (age, phase, change) in table {
             assert_eq!(
-                (
-                    contact.phase(secs(100 + age)),
-                    contact.time_to_next_phase(secs(100 + age))
-                ),
+                (contact.phase(secs(100 + age)), contact.time_to_next_phase(secs(100 + age))),
                 (phase, change.map(secs))
             );
         }
@@ -197,11 +185,7 @@ mod tests {
         contact.on_heartbeat_ack(1);
         assert_eq!(contact.phase(secs(109)), LeaderContactPhase::Late);
         contact.on_welcome(secs(101), secs(10));
-        assert_eq!(
-            contact.phase(secs(109)),
-            LeaderContactPhase::Late,
-            "an older Hello takes nothing back"
-        );
+        assert_eq!(contact.phase(secs(109)), LeaderContactPhase::Late, "an older Hello takes nothing back");
     }
 
     #[test]

@@ -43,10 +43,7 @@ enum State {
     /// Not started.
     Coming { run: Box<pb::Run>, step: StartPrecondition },
     /// Started. With a `lease`, it is stopped before that ends; `stopped` says how far this has come.
-    Running {
-        lease: Option<Duration>,
-        stopped: StopUrgency,
-    },
+    Running { lease: Option<Duration>, stopped: StopUrgency },
     /// Started, and left to the next start of the worker.
     Detached,
     /// Ended or refused. `written` says whether that is on disk.
@@ -165,11 +162,7 @@ impl HeldAttempts {
 
     /// Whether the token, if it is held, belongs to this run.
     pub(crate) fn token_matches_run(&self, id: RunId, token: AttemptToken) -> bool {
-        let other = self
-            .entries
-            .get(&token)
-            .map(|entry| entry.id)
-            .filter(|held| *held != id);
+        let other = self.entries.get(&token).map(|entry| entry.id).filter(|held| *held != id);
         if let Some(held) = other {
             tracing::warn!(run = %id, %held, attempt = %token, "message ignored: the attempt belongs to another run");
         }
@@ -241,8 +234,7 @@ impl HeldAttempts {
             {
                 *step = StartPrecondition::Starting;
                 self.busy += 1;
-                self.orders
-                    .push(EngineCommand::Write(Record::Started { run: *id, token }));
+                self.orders.push(EngineCommand::Write(Record::Started { run: *id, token }));
             }
         }
     }
@@ -279,14 +271,8 @@ impl HeldAttempts {
     /// Without good contact the permission may be old, but it is still a committed fact: the attempt is refused, not started.
     pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
         match self.entries.get(&token).map(|entry| &entry.state) {
-            Some(State::Coming {
-                step: StartPrecondition::Asking,
-                ..
-            }) if has_good_contact => self.start(token),
-            Some(State::Coming {
-                step: StartPrecondition::Asking,
-                ..
-            }) => self.refuse(token, NO_CONTACT_REASON),
+            Some(State::Coming { step: StartPrecondition::Asking, .. }) if has_good_contact => self.start(token),
+            Some(State::Coming { step: StartPrecondition::Asking, .. }) => self.refuse(token, NO_CONTACT_REASON),
             // It was refused or has ended, and the leader has not heard of it.
             _ => drop(self.untold.insert(token)),
         }
@@ -402,11 +388,7 @@ impl HeldAttempts {
         }
         self.next_stop = None;
         for (token, entry) in &mut self.entries {
-            let State::Running {
-                lease: Some(lease),
-                stopped,
-            } = &mut entry.state
-            else {
+            let State::Running { lease: Some(lease), stopped } = &mut entry.state else {
                 continue;
             };
             let (terminate, kill) = stop_and_kill_timeouts(*lease);
@@ -416,8 +398,7 @@ impl HeldAttempts {
                 }
                 if after <= silence {
                     *stopped = urgency;
-                    self.orders
-                        .push(EngineCommand::Stop(*token, urgency, StopCause::ContactLost));
+                    self.orders.push(EngineCommand::Stop(*token, urgency, StopCause::ContactLost));
                 } else {
                     self.next_stop = self.next_stop.into_iter().chain([after]).min();
                 }
@@ -525,10 +506,7 @@ impl HeldAttempts {
         };
         let attempt = attempt_to_wire(entry.id, token);
         let bytes = match &entry.state {
-            State::Coming {
-                step: StartPrecondition::Asking,
-                ..
-            } => {
+            State::Coming { step: StartPrecondition::Asking, .. } => {
                 batch.grant_requests.push(attempt);
                 0
             }

@@ -123,11 +123,7 @@ impl Engine {
     fn on_refused(&mut self, refused: &pb::Refused) {
         let (worker, reason) = (&self.identity.name, &refused.reason);
         if refused.new_journal {
-            tracing::error!(
-                worker,
-                reason,
-                "journal refused: runs are killed, and this worker joins as a new one"
-            );
+            tracing::error!(worker, reason, "journal refused: runs are killed, and this worker joins as a new one");
             self.held.abandon_all_attempts();
             self.contact.abandon_session();
             self.phase = LeaderContactPhase::GivenUp;

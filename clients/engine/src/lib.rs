@@ -267,9 +267,7 @@ impl Engine {
             Event::Written(marks, journal) => {
                 self.journal = journal;
                 let is_good = self.has_good_contact();
-                marks
-                    .into_iter()
-                    .for_each(|mark| self.held.on_journal_record_written(mark, is_good));
+                marks.into_iter().for_each(|mark| self.held.on_journal_record_written(mark, is_good));
             }
             Event::JournalFailed(_) => self.held.on_journal_failed(),
             Event::Renewed(journal) => {
@@ -303,11 +301,7 @@ impl Engine {
     /// Returns the worker's state, for status pages and metrics.
     pub fn status(&self) -> Status {
         Status {
-            leader: self
-                .stream
-                .address()
-                .filter(|_| self.is_stream_open())
-                .map(str::to_owned),
+            leader: self.stream.address().filter(|_| self.is_stream_open()).map(str::to_owned),
             session: self.session,
             cluster: self.cluster.clone(),
             running: self.held.running_count(),

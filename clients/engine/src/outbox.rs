@@ -27,10 +27,7 @@ impl Engine {
         }
         // After all reports.
         if self.held.untold.is_empty() && std::mem::take(&mut self.goodbye) {
-            batch.goodbye = Some(pb::Goodbye {
-                reason: "draining".to_owned(),
-                ..pb::Goodbye::default()
-            });
+            batch.goodbye = Some(pb::Goodbye { reason: "draining".to_owned(), ..pb::Goodbye::default() });
         }
         if std::mem::take(&mut self.heartbeat) {
             let seq = self.contact.on_heartbeat_sent(now);
@@ -46,15 +43,9 @@ impl Engine {
 
     /// Returns the last message of a worker that leaves and holds only detached attempts. The leader ends the stream after it.
     pub fn final_shutdown_message(&self) -> Option<pb::FromWorker> {
-        let goodbye = pb::Goodbye {
-            empty: true,
-            reason: String::new(),
-            kept: self.held.attempts_for_hello(),
-        };
-        (self.is_stream_open() && self.held.is_all_recorded()).then(|| pb::FromWorker {
-            goodbye: Some(goodbye),
-            ..pb::FromWorker::default()
-        })
+        let goodbye = pb::Goodbye { empty: true, reason: String::new(), kept: self.held.attempts_for_hello() };
+        (self.is_stream_open() && self.held.is_all_recorded())
+            .then(|| pb::FromWorker { goodbye: Some(goodbye), ..pb::FromWorker::default() })
     }
 }
 
@@ -62,9 +53,6 @@ impl Engine {
 pub(crate) fn add_completion_report(batch: &mut pb::FromWorker, attempt: pb::Attempt, result: &RunResult) -> usize {
     let result = result_to_wire(result);
     let bytes = BYTES_PER_ATTEMPT_MIN + result.output_tail.len() + result.result.len() + result.reason.len();
-    batch.completed.push(pb::Completed {
-        attempt: Some(attempt),
-        result: Some(result),
-    });
+    batch.completed.push(pb::Completed { attempt: Some(attempt), result: Some(result) });
     bytes
 }

@@ -54,9 +54,6 @@ mod tests {
         }
         assert!(settled.contains(token(20)) && !settled.contains(token(18)));
         assert!(settled.may_have_forgotten(token(18)) && settled.may_have_forgotten(token(17)));
-        assert!(
-            !settled.may_have_forgotten(token(19)),
-            "never seen, and above all that was forgotten"
-        );
+        assert!(!settled.may_have_forgotten(token(19)), "never seen, and above all that was forgotten");
     }
 }

@@ -42,10 +42,7 @@ impl StopCause {
             }
             StopCause::NoProgress(limit) => {
                 let ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-                format!(
-                    "killed: it reported no progress for {}, its progress timeout",
-                    format_duration(ms)
-                )
+                format!("killed: it reported no progress for {}, its progress timeout", format_duration(ms))
             }
             StopCause::ContactLost => "killed: the worker lost contact with the leader".to_owned(),
             StopCause::Leaving => "killed: the worker is stopping".to_owned(),
@@ -58,10 +55,9 @@ impl StopCause {
         match self {
             StopCause::Cancelled => Verdict::Cancelled,
             StopCause::TimeLimit(_) | StopCause::NoProgress(_) => Verdict::Failure { reason },
-            StopCause::ContactLost | StopCause::Leaving => Verdict::Abandoned {
-                reason,
-                stopping: self == StopCause::Leaving,
-            },
+            StopCause::ContactLost | StopCause::Leaving => {
+                Verdict::Abandoned { reason, stopping: self == StopCause::Leaving }
+            }
         }
     }
 }

@@ -80,9 +80,7 @@ impl Engine {
         let others = [
             self.held.next_stop_time().map(|silence| self.last_contact() + silence),
             self.contact.time_to_next_phase(self.now).map(|left| self.now + left),
-            leaving
-                .filter(|leaving| !leaving.stopped)
-                .map(|leaving| leaving.stop_at),
+            leaving.filter(|leaving| !leaving.stopped).map(|leaving| leaving.stop_at),
             leaving.and_then(|leaving| leaving.gone_by),
         ];
         let all = stream.into_iter().chain(others).flatten();
@@ -93,8 +91,7 @@ impl Engine {
     pub(crate) fn run_timers(&mut self) {
         let now = self.now;
         self.update_contact_phase();
-        self.held
-            .stop_attempts_with_expiring_leases(now.saturating_sub(self.last_contact()));
+        self.held.stop_attempts_with_expiring_leases(now.saturating_sub(self.last_contact()));
         match &self.stream {
             LeaderStreamState::Idle(at) if *at <= now && self.renewing.is_none() => self.dial(),
             LeaderStreamState::Opening { sent, .. } if *sent + WELCOME_TIMEOUT <= now => {
@@ -167,11 +164,7 @@ impl Engine {
         } else {
             tracing::debug!(worker, address, reason, "no session");
         }
-        let longest = if self.phase < LeaderContactPhase::GivenUp {
-            BACKOFF_DURING_LEASE_MAX
-        } else {
-            BACKOFF_RANGE.1
-        };
+        let longest = if self.phase < LeaderContactPhase::GivenUp { BACKOFF_DURING_LEASE_MAX } else { BACKOFF_RANGE.1 };
         let pause = pause.unwrap_or_else(|| self.timers.next_backoff(longest).mul_f64(self.identity.pause_factor));
         self.stream = LeaderStreamState::Idle(self.now + pause);
         // Everything that is unanswered is told again after the next Welcome.
@@ -207,11 +200,7 @@ impl Engine {
         }
         let running = self.held.running_count();
         tracing::info!(worker = self.identity.name, running, "worker leaves");
-        self.timers.leaving = Some(DrainState {
-            stop_at,
-            stopped: false,
-            gone_by: None,
-        });
+        self.timers.leaving = Some(DrainState { stop_at, stopped: false, gone_by: None });
         self.held.drain();
         self.goodbye = self.is_stream_open();
     }

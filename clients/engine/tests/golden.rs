@@ -45,20 +45,11 @@ fn scripts_match_their_expected_output() {
     let files = std::fs::read_dir(&folder).expect("testscripts");
     let mut files: Vec<PathBuf> = files.map(|entry| entry.expect("entry").path()).collect();
     files.sort();
-    assert!(
-        files.len() >= 30,
-        "only {} scripts in {}",
-        files.len(),
-        folder.display()
-    );
+    assert!(files.len() >= 30, "only {} scripts in {}", files.len(), folder.display());
     let mut wrong = Vec::new();
     for file in files {
         let text = std::fs::read_to_string(&file).expect("readable script");
-        assert!(
-            text.starts_with("# "),
-            "{}: the first line must describe the script",
-            file.display()
-        );
+        assert!(text.starts_with("# "), "{}: the first line must describe the script", file.display());
         let (commands, expected) = text.split_once("---\n").unwrap_or((&text, ""));
         let actual = run(commands);
         if update {
@@ -74,10 +65,7 @@ fn scripts_match_their_expected_output() {
 fn run(commands: &str) -> String {
     let mut out = String::new();
     let mut worker = None;
-    for line in commands
-        .lines()
-        .filter(|line| !line.is_empty() && !line.starts_with('#'))
-    {
+    for line in commands.lines().filter(|line| !line.is_empty() && !line.starts_with('#')) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let worker = worker.get_or_insert_with(|| Worker::new(&words));
         let done = match words[0] {
@@ -127,9 +115,7 @@ fn option<'a>(words: &[&'a str], name: &str) -> Vec<&'a str> {
 
 /// Returns the runs of a command; `2..5` means all from 2 to 5.
 fn tokens(words: &[&str]) -> Vec<AttemptToken> {
-    let numbers = words
-        .iter()
-        .filter(|word| word.starts_with(|c: char| c.is_ascii_digit()));
+    let numbers = words.iter().filter(|word| word.starts_with(|c: char| c.is_ascii_digit()));
     let all = numbers.flat_map(|word| match word.split_once("..") {
         Some((from, to)) => (token(from).index..=token(to).index).collect(),
         None => vec![token(word).index],
@@ -144,9 +130,7 @@ impl Worker {
         let identity = Identity {
             name: "w".to_owned(),
             node: None,
-            slots: option(words, "slots")
-                .first()
-                .map_or(1, |slots| slots.parse().expect("slots")),
+            slots: option(words, "slots").first().map_or(1, |slots| slots.parse().expect("slots")),
             labels: Default::default(),
             queues: option(words, "queue").into_iter().map(str::to_owned).collect(),
             prefetch: 0,
@@ -155,10 +139,7 @@ impl Worker {
             temporary: false,
         };
         let named = |name: &str| option(words, name).into_iter().map(token);
-        let started = named("started").map(|token| Record::Started {
-            run: run_id(token),
-            token,
-        });
+        let started = named("started").map(|token| Record::Started { run: run_id(token), token });
         let ended = named("ended").map(|token| Record::Ended {
             run: run_id(token),
             token,
@@ -174,19 +155,10 @@ impl Worker {
             settled: named("recorded").collect(),
             forgotten: named("forgotten").next(),
             at: Timestamp::EPOCH,
-            followed: named("follows")
-                .map(|token| (token, (!words.contains(&"once")).then(|| lease(words))))
-                .collect(),
+            followed: named("follows").map(|token| (token, (!words.contains(&"once")).then(|| lease(words)))).collect(),
         };
-        let position = JournalPosition {
-            length: 0,
-            head: [0; 16],
-        };
-        let journal = JournalInfo {
-            id: 1,
-            position: has_journal.then_some(position),
-            openings: Vec::new(),
-        };
+        let position = JournalPosition { length: 0, head: [0; 16] };
+        let journal = JournalInfo { id: 1, position: has_journal.then_some(position), openings: Vec::new() };
         let now = Duration::from_secs(1000);
         Self {
             engine: Engine::new(identity, journal.clone(), recovered, now),
@@ -199,11 +171,7 @@ impl Worker {
     }
 
     fn execute_command(&mut self, words: &[&str]) -> Vec<String> {
-        let argument = |at: usize| {
-            *words
-                .get(at)
-                .unwrap_or_else(|| panic!("{words:?} needs more arguments"))
-        };
+        let argument = |at: usize| *words.get(at).unwrap_or_else(|| panic!("{words:?} needs more arguments"));
         let attempts = || tokens(words).into_iter().map(wire_attempt);
         let named = |name: &str| option(words, name).into_iter().map(token).map(wire_attempt);
         let message = |message| Event::Message(Box::new(message));
@@ -214,11 +182,7 @@ impl Worker {
             "welcome" => {
                 self.acknowledges = !words.contains(&"silent");
                 message(pb::ToWorker {
-                    welcome: Some(pb::Welcome {
-                        lease_ms: 10_000,
-                        heartbeat_ms: 2_000,
-                        ..Default::default()
-                    }),
+                    welcome: Some(pb::Welcome { lease_ms: 10_000, heartbeat_ms: 2_000, ..Default::default() }),
                     recorded: named("recorded").collect(),
                     kills: named("kill").collect(),
                     ..Default::default()
@@ -227,10 +191,7 @@ impl Worker {
             "redirect" => {
                 let leader = words.get(1).copied().unwrap_or_default().to_owned();
                 let redirect = Some(pb::Redirect { leader });
-                message(pb::ToWorker {
-                    redirect,
-                    ..Default::default()
-                })
+                message(pb::ToWorker { redirect, ..Default::default() })
             }
             "refused" => {
                 let refused = Some(pb::Refused {
@@ -238,30 +199,19 @@ impl Worker {
                     retry_after_ms: argument(1).parse().expect("milliseconds"),
                     new_journal: words.contains(&"new-journal"),
                 });
-                message(pb::ToWorker {
-                    refused,
-                    ..Default::default()
-                })
+                message(pb::ToWorker { refused, ..Default::default() })
             }
             "run" => message(pb::ToWorker {
                 runs: attempts().map(|attempt| run_message(attempt, words)).collect(),
                 ..Default::default()
             }),
-            "recorded" => message(pb::ToWorker {
-                recorded: attempts().collect(),
-                ..Default::default()
-            }),
-            "granted" => message(pb::ToWorker {
-                granted: attempts().collect(),
-                ..Default::default()
-            }),
+            "recorded" => message(pb::ToWorker { recorded: attempts().collect(), ..Default::default() }),
+            "granted" => message(pb::ToWorker { granted: attempts().collect(), ..Default::default() }),
             "kill" => {
                 let of = option(words, "of").first().map(|run| run_id(token(run)));
                 let kills = tokens(words).into_iter();
                 message(pb::ToWorker {
-                    kills: kills
-                        .map(|token| attempt_to_wire(of.unwrap_or(run_id(token)), token))
-                        .collect(),
+                    kills: kills.map(|token| attempt_to_wire(of.unwrap_or(run_id(token)), token)).collect(),
                     ..Default::default()
                 })
             }
@@ -283,10 +233,7 @@ impl Worker {
             "farewell" => {
                 let goodbye = self.engine.final_shutdown_message().and_then(|message| message.goodbye);
                 let kept = goodbye.map(|goodbye| goodbye.kept.iter().map(attempt_label).collect::<Vec<_>>());
-                return kept
-                    .iter()
-                    .map(|kept| format!("farewell [{}]", kept.join(" ")))
-                    .collect();
+                return kept.iter().map(|kept| format!("farewell [{}]", kept.join(" "))).collect();
             }
             "leave" => Event::Leave(seconds(argument(1))),
             "silence" => {
@@ -296,11 +243,7 @@ impl Worker {
             "wait" => return self.wait(seconds(argument(1))),
             "status" => {
                 let status = self.engine.status();
-                let left = if self.engine.is_shutdown_complete() {
-                    "left"
-                } else {
-                    "there"
-                };
+                let left = if self.engine.is_shutdown_complete() { "left" } else { "there" };
                 return vec![format!(
                     "{left}, {} run, {} wait, {} not recorded",
                     status.running, status.waiting, status.unrecorded
@@ -348,8 +291,7 @@ impl Worker {
                 }
             }
             if !written.is_empty() {
-                self.engine
-                    .handle(Event::Written(written, self.journal.clone()), self.now);
+                self.engine.handle(Event::Written(written, self.journal.clone()), self.now);
             } else if orders.is_empty() {
                 break;
             }
@@ -365,10 +307,7 @@ impl Worker {
 }
 
 fn heartbeat_ack(seq: u64) -> Event {
-    Event::Message(Box::new(pb::ToWorker {
-        heartbeat_ack: Some(pb::HeartbeatAck { seq }),
-        ..Default::default()
-    }))
+    Event::Message(Box::new(pb::ToWorker { heartbeat_ack: Some(pb::HeartbeatAck { seq }), ..Default::default() }))
 }
 
 fn wire_attempt(token: AttemptToken) -> pb::Attempt {
@@ -380,11 +319,7 @@ fn lease(words: &[&str]) -> Duration {
 }
 
 fn run_message(attempt: pb::Attempt, words: &[&str]) -> pb::Run {
-    let delivery = if words.contains(&"once") {
-        pb::Delivery::AtMostOnce
-    } else {
-        pb::Delivery::AtLeastOnce
-    };
+    let delivery = if words.contains(&"once") { pb::Delivery::AtMostOnce } else { pb::Delivery::AtLeastOnce };
     pb::Run {
         attempt: Some(attempt),
         delivery: delivery.into(),
@@ -412,11 +347,7 @@ fn format_order(order: &EngineCommand) -> String {
         EngineCommand::Hello(hello) => {
             let held: Vec<String> = hello.held.iter().map(attempt_label).collect();
             let draining = if hello.draining { " draining" } else { "" };
-            let held = if held.len() > 10 {
-                format!("{} attempts", held.len())
-            } else {
-                held.join(" ")
-            };
+            let held = if held.len() > 10 { format!("{} attempts", held.len()) } else { held.join(" ") };
             format!("hello{draining} [{held}]")
         }
         EngineCommand::HangUp => "hang up".to_owned(),
@@ -424,11 +355,7 @@ fn format_order(order: &EngineCommand) -> String {
         EngineCommand::Renew => "renew the journal".to_owned(),
         EngineCommand::Start(token, _) => format!("start {}", token.index),
         EngineCommand::Stop(token, urgency, cause) => {
-            let verb = if *urgency == StopUrgency::Kill {
-                "kill"
-            } else {
-                "terminate"
-            };
+            let verb = if *urgency == StopUrgency::Kill { "kill" } else { "terminate" };
             let why = match cause {
                 StopCause::ContactLost => "contact lost",
                 StopCause::Leaving => "leaving",
@@ -446,21 +373,12 @@ fn attempt_label(attempt: &pb::Attempt) -> String {
 
 /// Shows what the leader is told, without heartbeats.
 fn format_message(message: &pb::FromWorker) -> Vec<String> {
-    let mut all: Vec<String> = message
-        .grant_requests
-        .iter()
-        .map(|attempt| format!("ask for {}", attempt_label(attempt)))
-        .collect();
+    let mut all: Vec<String> =
+        message.grant_requests.iter().map(|attempt| format!("ask for {}", attempt_label(attempt))).collect();
     for completed in &message.completed {
         let number = completed.attempt.as_ref().map(attempt_label).unwrap_or_default();
-        let verdict = completed
-            .result
-            .as_ref()
-            .map_or(pb::Verdict::Unspecified, pb::Result::verdict);
-        all.push(format!(
-            "report {number} {}",
-            verdict.as_str_name().trim_start_matches("VERDICT_")
-        ));
+        let verdict = completed.result.as_ref().map_or(pb::Verdict::Unspecified, pb::Result::verdict);
+        all.push(format!("report {number} {}", verdict.as_str_name().trim_start_matches("VERDICT_")));
     }
     // A script can fill the whole table.
     let many = message.nacks.len() > 10;

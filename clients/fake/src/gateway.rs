@@ -41,9 +41,7 @@ impl FakeLeader {
     ///
     /// When the loopback device takes no listener.
     pub async fn start() -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0")
-            .await
-            .expect("a port on the loopback device");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port on the loopback device");
         let address = listener.local_addr().expect("the address just bound");
         let (tx, streams) = mpsc::channel(16);
         let server = tokio::spawn(async move {
@@ -53,11 +51,7 @@ impl FakeLeader {
                 .await
                 .expect("the server ends only with its task");
         });
-        Self {
-            address,
-            streams,
-            server,
-        }
+        Self { address, streams, server }
     }
 
     /// Returns its address, `host:port`.
@@ -90,12 +84,7 @@ impl FakeLeader {
             heartbeat_ms: lease_ms / 10,
             cluster: String::new(),
         };
-        stream
-            .send(ToWorker {
-                welcome: Some(welcome),
-                ..ToWorker::default()
-            })
-            .await;
+        stream.send(ToWorker { welcome: Some(welcome), ..ToWorker::default() }).await;
         stream
     }
 }
@@ -114,29 +103,17 @@ impl WorkerStream {
 
     /// Sends runs.
     pub async fn send_runs(&self, runs: Vec<pb::Run>) {
-        self.send(ToWorker {
-            runs,
-            ..ToWorker::default()
-        })
-        .await;
+        self.send(ToWorker { runs, ..ToWorker::default() }).await;
     }
 
     /// Notifies the worker that the end of an attempt is recorded.
     pub async fn send_result_recorded(&self, run: RunId, token: AttemptToken) {
-        self.send(ToWorker {
-            recorded: vec![attempt_to_wire(run, token)],
-            ..ToWorker::default()
-        })
-        .await;
+        self.send(ToWorker { recorded: vec![attempt_to_wire(run, token)], ..ToWorker::default() }).await;
     }
 
     /// Tells the worker to end an attempt.
     pub async fn kill(&self, run: RunId, token: AttemptToken) {
-        self.send(ToWorker {
-            kills: vec![attempt_to_wire(run, token)],
-            ..ToWorker::default()
-        })
-        .await;
+        self.send(ToWorker { kills: vec![attempt_to_wire(run, token)], ..ToWorker::default() }).await;
     }
 
     /// Waits for the next batch that has more than a heartbeat; `None` when the worker has ended the stream.
@@ -151,20 +128,14 @@ impl WorkerStream {
                     return None;
                 };
                 if let Some(pb::Heartbeat { seq, .. }) = batch.heartbeat.take().filter(|_| self.acknowledges) {
-                    self.send(ToWorker {
-                        heartbeat_ack: Some(pb::HeartbeatAck { seq }),
-                        ..ToWorker::default()
-                    })
-                    .await;
+                    self.send(ToWorker { heartbeat_ack: Some(pb::HeartbeatAck { seq }), ..ToWorker::default() }).await;
                 }
                 if batch != FromWorker::default() {
                     return Some(batch);
                 }
             }
         };
-        timeout(WAIT_TIMEOUT, next)
-            .await
-            .expect("the worker says something in time")
+        timeout(WAIT_TIMEOUT, next).await.expect("the worker says something in time")
     }
 
     /// Waits for the report of an attempt that ended.
@@ -202,12 +173,7 @@ impl WorkerGateway for Gateway {
             let Ok(Some(FromWorker { hello: Some(hello), .. })) = inbound.message().await else {
                 return;
             };
-            let stream = WorkerStream {
-                hello,
-                inbound,
-                outbound,
-                acknowledges: true,
-            };
+            let stream = WorkerStream { hello, inbound, outbound, acknowledges: true };
             // The test may be over.
             let _ = tx.send(stream).await;
         });

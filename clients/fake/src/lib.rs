@@ -42,20 +42,10 @@ impl FakeCluster {
         let start = |index| {
             let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("a port on the loopback device");
             listener.set_nonblocking(true).expect("a listener that does not block");
-            state
-                .lock()
-                .addresses
-                .push(listener.local_addr().expect("the address just bound"));
-            let node = Node {
-                index,
-                state: state.clone(),
-            };
+            state.lock().addresses.push(listener.local_addr().expect("the address just bound"));
+            let node = Node { index, state: state.clone() };
             let mut runtime = tokio::runtime::Builder::new_multi_thread();
-            let runtime = runtime
-                .worker_threads(1)
-                .enable_all()
-                .build()
-                .expect("a runtime for a node");
+            let runtime = runtime.worker_threads(1).enable_all().build().expect("a runtime for a node");
             runtime.spawn(async move {
                 let listener = TcpListener::from_std(listener).expect("a listener of this runtime");
                 let service = tower::service_fn(move |request| node.clone().serve(request));
@@ -108,10 +98,7 @@ impl FakeCluster {
     /// Returns the requests of a call that were answered without a refusal, in order. A repeated request key of a scripted call counts once.
     pub fn executed_requests<R: Rpc>(&self) -> Vec<R> {
         let requests = self.state.lock().executed.get(&R::CALL).cloned().unwrap_or_default();
-        requests
-            .into_iter()
-            .filter_map(|request| R::decode(request).ok())
-            .collect()
+        requests.into_iter().filter_map(|request| R::decode(request).ok()).collect()
     }
 
     /// Returns all calls that have arrived with the right token, in order.

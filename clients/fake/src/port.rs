@@ -11,9 +11,7 @@ use tonic::transport::server::Connected;
 static CLUSTER_KEY: LazyLock<ClusterKey> = LazyLock::new(|| ClusterKey::generate().expect("random numbers"));
 static TLS: LazyLock<ServerTls> = LazyLock::new(|| {
     let node = NodeKey::generate().expect("random numbers");
-    let certificate = CLUSTER_KEY
-        .issue_node_certificate(&node, 1)
-        .expect("a certificate of the fake cluster");
+    let certificate = CLUSTER_KEY.issue_node_certificate(&node, 1).expect("a certificate of the fake cluster");
     ServerTls::new(&certificate).expect("a certificate for TLS")
 });
 

@@ -77,10 +77,7 @@ fn decode<T: Message + Default>(bytes: Bytes) -> Result<T, Status> {
 
 fn batch_reply(request: Bytes, mut result: impl FnMut(Bytes) -> Result<v1::SubmitResult, Status>) -> Replies {
     let items = decode::<v1::SubmitManyRequest>(request)?.items;
-    let results = items
-        .iter()
-        .map(|item| result(item.encode_to_vec().into()))
-        .collect::<Result<_, _>>()?;
+    let results = items.iter().map(|item| result(item.encode_to_vec().into())).collect::<Result<_, _>>()?;
     Ok(vec![Ok(v1::SubmitManyReply { results }.encode_to_vec().into())])
 }
 
@@ -115,10 +112,7 @@ impl Node {
         request: Request<Streaming<Bytes>>,
     ) -> Result<Response<BoxStream<'static, Result<Bytes, Status>>>, Status> {
         if request.metadata().get("authorization") != self.state.lock().authorization.as_ref() {
-            return Err(status_from_failure(&failure(
-                v1::FailureKind::Unauthenticated,
-                "the token was revoked",
-            )));
+            return Err(status_from_failure(&failure(v1::FailureKind::Unauthenticated, "the token was revoked")));
         }
         let mut requests = request.into_inner();
         if call == Call::SubmitStream {
@@ -135,9 +129,7 @@ impl Node {
 
     async fn answer_item(self, request: Result<Bytes, Status>) -> Result<Bytes, Status> {
         let v1::SubmitStreamRequest { seq, item } = decode(request?)?;
-        let replies = self
-            .answer(Call::Submit, item.unwrap_or_default().encode_to_vec().into())
-            .await;
+        let replies = self.answer(Call::Submit, item.unwrap_or_default().encode_to_vec().into()).await;
         let result = Some(submit_result(replies)?);
         Ok(v1::SubmitStreamReply { seq, result }.encode_to_vec().into())
     }

@@ -53,9 +53,7 @@ impl Client {
         }
         let mut answers = answers.into_iter();
         let in_order = |result: Option<_>| {
-            result
-                .or_else(|| answers.next())
-                .unwrap_or_else(|| Err(self.protocol_error("an item has no result")))
+            result.or_else(|| answers.next()).unwrap_or_else(|| Err(self.protocol_error("an item has no result")))
         };
         Ok(results.into_iter().map(in_order).collect())
     }
@@ -84,9 +82,7 @@ impl Client {
             Ok(reply) => reply,
             Err(error) => {
                 let last = last.into_inner();
-                let reply = last
-                    .filter(|last| last.results.len() == batch.len())
-                    .ok_or(error.clone())?;
+                let reply = last.filter(|last| last.results.len() == batch.len()).ok_or(error.clone())?;
                 let outcome = |result: v1::SubmitResult| match (retryable_failure(&result).is_none(), result.result) {
                     (true, Some(v1::submit_result::Result::Accepted(accepted))) => Ok(accepted),
                     (true, Some(v1::submit_result::Result::Refused(failure))) => Err(ClientError::Refused(failure)),

@@ -55,13 +55,7 @@ impl ClientBuilder {
         let addresses = endpoint::resolve_addresses(self.endpoints.as_deref(), &credentials)?;
         let targets = KnownNodes::new(addresses, credentials);
         let options = self.options;
-        Ok(Client {
-            caller: Arc::new(RetryingCaller {
-                targets,
-                options,
-                budget: RetryBudget::new(),
-            }),
-        })
+        Ok(Client { caller: Arc::new(RetryingCaller { targets, options, budget: RetryBudget::new() }) })
     }
 }
 

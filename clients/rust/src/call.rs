@@ -84,12 +84,8 @@ impl RetryingCaller {
         S: Fn(&Connection) -> F,
         F: Future<Output = Result<Response<T>, Status>>,
     {
-        let mut record = AttemptHistory {
-            started: Instant::now(),
-            said: Vec::new(),
-            maybe_done: false,
-            last_refusal: None,
-        };
+        let mut record =
+            AttemptHistory { started: Instant::now(), said: Vec::new(), maybe_done: false, last_refusal: None };
         let mut deadline = record.started + call.deadline;
         // An attempt that the deadline cuts short gets no answer, and would turn "not sent" into "outcome unknown".
         let attempt_min = call.attempt_timeout.min(call.deadline / 10);
@@ -176,10 +172,7 @@ impl RetryingCaller {
             record.record_error(target, format!("no answer within {waited:.1} s"));
             record.maybe_done = true;
             self.targets.record_unreachable(target);
-            return Ok(AttemptOutcome::Again {
-                hint: None,
-                pause: Duration::ZERO,
-            });
+            return Ok(AttemptOutcome::Again { hint: None, pause: Duration::ZERO });
         };
         match answer {
             Ok(response) => {
@@ -203,10 +196,7 @@ impl RetryingCaller {
     ) -> AttemptOutcome<T> {
         if is_credentials_error(status) && target.reload_token(connection) {
             record.record_error(target, describe_status(status));
-            return AttemptOutcome::Again {
-                hint: None,
-                pause: Duration::ZERO,
-            };
+            return AttemptOutcome::Again { hint: None, pause: Duration::ZERO };
         }
         let Some(failure) = failure_from_status(status) else {
             return self.classify_transport_error(target, status, record);
@@ -243,10 +233,7 @@ impl RetryingCaller {
                 let unreachable = was_never_sent(status);
                 record.maybe_done |= !unreachable;
                 self.targets.record_disconnect(target, unreachable);
-                AttemptOutcome::Again {
-                    hint: None,
-                    pause: Duration::ZERO,
-                }
+                AttemptOutcome::Again { hint: None, pause: Duration::ZERO }
             }
         }
     }
@@ -255,19 +242,12 @@ impl RetryingCaller {
     pub(crate) fn protocol_error(&self, problem: String) -> ClientError {
         let targets = self.targets.in_preferred_order();
         let endpoint = targets.first().map(|target| target.address.to_string());
-        ClientError::Protocol {
-            endpoint: endpoint.unwrap_or_default(),
-            problem,
-        }
+        ClientError::Protocol { endpoint: endpoint.unwrap_or_default(), problem }
     }
 
     /// Returns the pause after a round, between a half and the whole of it, so that clients do not come back together.
     pub(crate) fn backoff(&self, round: u32) -> Duration {
-        let full = self
-            .options
-            .backoff
-            .saturating_mul(1 << round.min(10))
-            .min(self.options.backoff_max);
+        let full = self.options.backoff.saturating_mul(1 << round.min(10)).min(self.options.backoff_max);
         full.mul_f64(rand::rng().random_range(0.5..1.0))
     }
 }
@@ -286,10 +266,7 @@ pub(crate) struct CallLimits {
 impl CallLimits {
     /// Returns the limits of a call that may work for long at one node: it is not cut short to ask the next.
     pub(crate) fn for_long_call(self) -> Self {
-        Self {
-            attempt_timeout: self.deadline,
-            ..self
-        }
+        Self { attempt_timeout: self.deadline, ..self }
     }
 }
 

@@ -71,18 +71,10 @@ impl Client {
 
     /// Returns the limits of a call, by its row in the table of calls.
     pub(crate) fn limits(&self, call: Call) -> CallLimits {
-        let Options {
-            deadline,
-            attempt_timeout,
-            ..
-        } = self.caller.options;
+        let Options { deadline, attempt_timeout, .. } = self.caller.options;
         CallLimits {
             deadline,
-            attempt_timeout: if call.length() == ExpectedCallDuration::Slow {
-                deadline
-            } else {
-                attempt_timeout
-            },
+            attempt_timeout: if call.length() == ExpectedCallDuration::Slow { deadline } else { attempt_timeout },
             poll: Duration::ZERO,
             changes: call.changes_state(),
         }
@@ -106,9 +98,7 @@ impl Client {
 
     async fn call_within<R: UnaryRpc>(&self, limits: CallLimits, request: R) -> Result<R::Reply, ClientError> {
         let request = request.with_request_key(|| to_wire::request_key(&generate_request_key()));
-        let reply = self
-            .call_encoded(limits, R::PATH, request.encode_to_vec().into())
-            .await?;
+        let reply = self.call_encoded(limits, R::PATH, request.encode_to_vec().into()).await?;
         R::Reply::decode(reply).map_err(|error| self.caller.protocol_error(error.to_string()))
     }
 
@@ -178,12 +168,7 @@ impl Client {
     /// When there is no such task, it has ended, or no node responds.
     pub async fn dequeue(&self, task: &TaskRef, kill: bool) -> Result<v1::TaskReply, ClientError> {
         let task = Some(to_wire::task_ref(task));
-        self.call(v1::DequeueRequest {
-            request: None,
-            task,
-            kill,
-        })
-        .await
+        self.call(v1::DequeueRequest { request: None, task, kill }).await
     }
 
     /// Creates a run now. `key` is the caller's own request id, in the namespace `default`.
@@ -294,10 +279,7 @@ impl Client {
         loop {
             let left = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
             let poll = left.min(Duration::from_millis(WAIT_MS_MAX));
-            let limits = CallLimits {
-                poll,
-                ..self.limits(Call::Wait)
-            };
+            let limits = CallLimits { poll, ..self.limits(Call::Wait) };
             let request = v1::WaitRequest {
                 subject: Some(subject.to_wire()),
                 // Bounded by `WAIT_MS_MAX`; rounded up, so that the last poll does not end early and spin.
@@ -306,11 +288,7 @@ impl Client {
             let began = Instant::now();
             let reply = self.call_within(limits, request).await?;
             if reply.ended || until.is_some_and(|until| Instant::now() >= until) {
-                return Ok(WaitOutcome {
-                    ended: reply.ended,
-                    task: reply.task,
-                    run: reply.run,
-                });
+                return Ok(WaitOutcome { ended: reply.ended, task: reply.task, run: reply.run });
             }
             // A node that answers early (it is stopping, or lost leadership) must not be asked in a tight loop.
             if began.elapsed() < poll / 2 {

@@ -23,10 +23,7 @@ impl WorkerClock {
         boot: impl Fn() -> Duration + Send + Sync + 'static,
         wall: impl Fn() -> Timestamp + Send + Sync + 'static,
     ) -> Self {
-        Self {
-            boot: Arc::new(boot),
-            wall: Arc::new(wall),
-        }
+        Self { boot: Arc::new(boot), wall: Arc::new(wall) }
     }
 
     /// Returns the time since boot, which measures contact and deadlines.
@@ -48,9 +45,7 @@ impl fmt::Debug for WorkerClock {
 
 /// Returns this machine's time: good enough for an expiry of minutes and for people.
 pub(crate) fn wall_time() -> Timestamp {
-    let since_epoch = SystemTime::now()
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
+    let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Timestamp::from_millis(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
 }
 
@@ -59,10 +54,7 @@ pub(crate) fn wall_time() -> Timestamp {
 fn time_since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
     // Since boot: never negative, and nanoseconds are below a second.
-    Duration::new(
-        u64::try_from(now.tv_sec).unwrap_or(0),
-        u32::try_from(now.tv_nsec).unwrap_or(0),
-    )
+    Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
 /// Returns the time since the first call. Whether it counts suspension is the system's choice; where it does not, a machine that slept may

@@ -46,17 +46,10 @@ impl Address {
         if trimmed.starts_with("http://") {
             return Err(bad("leave out http://, because nodes always use TLS"));
         }
-        let authority = trimmed
-            .strip_prefix("https://")
-            .unwrap_or(trimmed)
-            .trim_end_matches('/');
+        let authority = trimmed.strip_prefix("https://").unwrap_or(trimmed).trim_end_matches('/');
         // An IPv6 address keeps its colons inside brackets.
         let has_port = authority.rsplit_once(':').is_some_and(|(_, port)| !port.contains(']'));
-        let authority = if has_port {
-            authority.to_owned()
-        } else {
-            format!("{authority}:{PORT_DEFAULT}")
-        };
+        let authority = if has_port { authority.to_owned() } else { format!("{authority}:{PORT_DEFAULT}") };
         if sched_proto::metadata::is_address(&authority) {
             Ok(Self { authority })
         } else {
@@ -108,10 +101,8 @@ impl Connection {
         let token = credentials.token()?;
         let trusted = TrustAnchor::Cluster(token.cluster);
         let endpoint = sched_trust::endpoint(&address.authority, trusted, None, CONNECT_TIMEOUT);
-        let endpoint = endpoint.map_err(|error| ClientError::Endpoint {
-            endpoint: address.to_string(),
-            problem: error.to_string(),
-        })?;
+        let endpoint = endpoint
+            .map_err(|error| ClientError::Endpoint { endpoint: address.to_string(), problem: error.to_string() })?;
         let channel = endpoint
             .http2_keep_alive_interval(KEEP_ALIVE)
             .keep_alive_timeout(KEEP_ALIVE)
@@ -119,10 +110,7 @@ impl Connection {
             .initial_connection_window_size(RECEIVE_WINDOW_BYTES)
             .connect_lazy();
         let bearer = BearerInterceptor::new(&token);
-        Ok(Self {
-            service: InterceptedService::new(channel, bearer.clone()),
-            bearer,
-        })
+        Ok(Self { service: InterceptedService::new(channel, bearer.clone()), bearer })
     }
 
     /// Returns the connection itself, for requests to the dashboard.

@@ -70,10 +70,7 @@ impl ClientError {
 
     /// Whether no node gave an answer.
     pub fn is_unreachable(&self) -> bool {
-        matches!(
-            self,
-            ClientError::Unreachable { .. } | ClientError::Protocol { .. } | ClientError::Untrusted { .. }
-        )
+        matches!(self, ClientError::Unreachable { .. } | ClientError::Protocol { .. } | ClientError::Untrusted { .. })
     }
 }
 
@@ -120,12 +117,7 @@ struct UnreachableMessage<'a>(&'a ClientError);
 
 impl fmt::Display for UnreachableMessage<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ClientError::Unreachable {
-            waited,
-            said,
-            outcome_unknown,
-        } = self.0
-        else {
+        let ClientError::Unreachable { waited, said, outcome_unknown } = self.0 else {
             return Ok(());
         };
         write!(f, "no answer from the cluster within {:.1} s", waited.as_secs_f64())?;

@@ -34,13 +34,7 @@ pub struct LogsQuery {
 impl LogsQuery {
     /// Selects all current output of a run's newest attempt.
     pub fn for_run(run: RunId) -> Self {
-        Self {
-            run,
-            attempt: None,
-            offset: 0,
-            tail: None,
-            follow: false,
-        }
+        Self { run, attempt: None, offset: 0, tail: None, follow: false }
     }
 }
 
@@ -82,13 +76,7 @@ impl LogStream {
             follow: of.follow,
             tail: of.tail,
         };
-        let reader = Reader {
-            caller,
-            request,
-            open: None,
-            breaks: 0,
-            done: false,
-        };
+        let reader = Reader { caller, request, open: None, breaks: 0, done: false };
         let chunks = futures::stream::unfold(reader, |mut reader| async move {
             let chunk = reader.next_chunk().await?;
             reader.done |= chunk.is_err();

@@ -80,22 +80,11 @@ impl Pipeline {
         let item = submission.to_wire()?;
         let (answer, answered) = oneshot::channel();
         let deadline = Instant::now() + self.deadline;
-        let stopped = || ClientError::Unreachable {
-            waited: Duration::ZERO,
-            said: Vec::new(),
-            outcome_unknown: false,
-        };
-        let full = |_| ClientError::Unreachable {
-            waited: self.deadline,
-            said: Vec::new(),
-            outcome_unknown: false,
-        };
+        let stopped = || ClientError::Unreachable { waited: Duration::ZERO, said: Vec::new(), outcome_unknown: false };
+        let full = |_| ClientError::Unreachable { waited: self.deadline, said: Vec::new(), outcome_unknown: false };
         let job = SubmitJob { item, deadline, answer };
         // The driver ends only with its runtime, or after the last pipeline is dropped.
-        tokio::time::timeout_at(deadline, self.jobs.send(job))
-            .await
-            .map_err(full)?
-            .map_err(|_| stopped())?;
+        tokio::time::timeout_at(deadline, self.jobs.send(job)).await.map_err(full)?.map_err(|_| stopped())?;
         answered.await.unwrap_or_else(|_| Err(stopped()))
     }
 }
@@ -141,11 +130,7 @@ impl PipelineDriver {
     }
 
     fn is_preferred_target(&self, target: &Arc<KnownNode>) -> bool {
-        self.caller
-            .targets
-            .in_preferred_order()
-            .first()
-            .is_some_and(|first| Arc::ptr_eq(first, target))
+        self.caller.targets.in_preferred_order().first().is_some_and(|first| Arc::ptr_eq(first, target))
     }
 
     /// Waits for the first job when there is nothing to do. False when there never will be.
@@ -273,11 +258,7 @@ impl PipelineDriver {
         let far = Instant::now() + Duration::from_secs(3600);
         let deadline = self.pending.values().next().map_or(far, |pending| pending.job.deadline);
         let delayed = self.delayed.first().map_or(far, |(at, _)| *at);
-        let silent = if self.pending.len() > self.delayed.len() {
-            patience_ends
-        } else {
-            far
-        };
+        let silent = if self.pending.len() > self.delayed.len() { patience_ends } else { far };
         deadline.min(delayed).min(silent)
     }
 
@@ -327,11 +308,7 @@ impl PipelineDriver {
     /// Answers the jobs whose time is up.
     fn fail_expired_jobs(&mut self) {
         let now = Instant::now();
-        while let Some(first) = self
-            .pending
-            .first_entry()
-            .filter(|first| first.get().job.deadline <= now)
-        {
+        while let Some(first) = self.pending.first_entry().filter(|first| first.get().job.deadline <= now) {
             let (seq, pending) = first.remove_entry();
             self.delayed.retain(|(_, delayed)| *delayed != seq);
             let _ = pending.job.answer.send(Err(ClientError::Unreachable {

@@ -38,12 +38,7 @@ pub struct Submission {
 impl Submission {
     /// Returns a submission of this task, without extras.
     pub fn new(spec: TaskSpec) -> Self {
-        Self {
-            spec,
-            late_ok: false,
-            key: None,
-            starts_when_accepted: false,
-        }
+        Self { spec, late_ok: false, key: None, starts_when_accepted: false }
     }
 
     /// Checks it and makes the message, with its request key.
@@ -139,17 +134,11 @@ impl WaitSubject {
 
 /// Returns a key for one call and its retries. The lifetime also covers a client's clock that is minutes off.
 pub(crate) fn generate_request_key() -> RequestKey {
-    RequestKey::Client {
-        expires_at: clock::wall_time().plus_millis(REQUEST_TTL_MS),
-        nonce: rand::rng().random(),
-    }
+    RequestKey::Client { expires_at: clock::wall_time().plus_millis(REQUEST_TTL_MS), nonce: rand::rng().random() }
 }
 
 /// Returns the key that a caller gave, checked.
 pub(crate) fn validate_caller_request_key(namespace: &str, key: &str) -> Result<RequestKey, ClientError> {
     validate::validate_name("request id", key)?;
-    Ok(RequestKey::Caller {
-        namespace: namespace.to_owned(),
-        key: key.to_owned(),
-    })
+    Ok(RequestKey::Caller { namespace: namespace.to_owned(), key: key.to_owned() })
 }

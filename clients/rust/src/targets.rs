@@ -25,12 +25,7 @@ pub(crate) struct KnownNode {
 
 impl KnownNode {
     fn new(address: Address, credentials: Arc<Credentials>) -> Self {
-        Self {
-            address,
-            credentials,
-            connection: Mutex::new(None),
-            suspect_until: Mutex::new(None),
-        }
+        Self { address, credentials, connection: Mutex::new(None), suspect_until: Mutex::new(None) }
     }
 
     /// Returns the one connection to this node.
@@ -100,11 +95,7 @@ impl KnownNodes {
                 given.push(Arc::new(KnownNode::new(address, credentials.clone())));
             }
         }
-        Self {
-            credentials,
-            given,
-            known: Mutex::default(),
-        }
+        Self { credentials, given, known: Mutex::default() }
     }
 
     /// Returns the caller's token.
@@ -116,13 +107,7 @@ impl KnownNodes {
     pub(crate) fn in_preferred_order(&self) -> Vec<Arc<KnownNode>> {
         let known = self.known.lock();
         let mut order: Vec<Arc<KnownNode>> = Vec::with_capacity(self.given.len() + 1);
-        order.extend(
-            known
-                .leader
-                .iter()
-                .filter(|leader| !leader.was_recently_unreachable())
-                .cloned(),
-        );
+        order.extend(known.leader.iter().filter(|leader| !leader.was_recently_unreachable()).cloned());
         for step in 0..self.given.len() {
             let target = &self.given[(known.first + step) % self.given.len()];
             if !order.iter().any(|other| other.address == target.address) {
@@ -141,9 +126,7 @@ impl KnownNodes {
         let target = match self.given.iter().chain(&known.learned).find(same) {
             Some(target) => target.clone(),
             None => {
-                let address = Address {
-                    authority: authority.to_owned(),
-                };
+                let address = Address { authority: authority.to_owned() };
                 let target = Arc::new(KnownNode::new(address, self.credentials.clone()));
                 if known.learned.len() >= LEARNED_LEADERS_MAX {
                     known.learned.remove(0);
@@ -175,11 +158,7 @@ impl KnownNodes {
             target.mark_unreachable();
         }
         let mut known = self.known.lock();
-        if known
-            .leader
-            .as_ref()
-            .is_some_and(|leader| leader.address == target.address)
-        {
+        if known.leader.as_ref().is_some_and(|leader| leader.address == target.address) {
             known.leader = None;
         }
     }
@@ -196,11 +175,7 @@ mod tests {
     }
 
     fn order(targets: &KnownNodes) -> Vec<String> {
-        targets
-            .in_preferred_order()
-            .iter()
-            .map(|target| target.address.authority.clone())
-            .collect()
+        targets.in_preferred_order().iter().map(|target| target.address.authority.clone()).collect()
     }
 
     #[test]

@@ -19,10 +19,7 @@ pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Outpu
 /// Adds the current trace to a call, if there is one.
 pub(crate) fn inject_traceparent(metadata: &mut MetadataMap) {
     let current = CURRENT_TRACE.try_with(ToString::to_string);
-    if let Some(value) = current
-        .ok()
-        .and_then(|text| MetadataValue::<Ascii>::try_from(text).ok())
-    {
+    if let Some(value) = current.ok().and_then(|text| MetadataValue::<Ascii>::try_from(text).ok()) {
         metadata.insert(TRACEPARENT, value);
     }
 }

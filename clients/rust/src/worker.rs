@@ -235,22 +235,14 @@ impl Worker {
         let handler: Handler = Arc::new(move |job| handler(job).map(IntoHandlerResult::into_handler_result).boxed());
         let mut handlers = HandlerHost::new(handler, identity.queues.clone(), times, leave.boxed());
         let clock = WorkerClock::system();
-        let mut engine = Engine::new(
-            identity,
-            handlers.journal(),
-            RecoveredState::empty(),
-            clock.time_since_boot(),
-        );
+        let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::empty(), clock.time_since_boot());
         engine.handle(Event::Nodes(endpoints), clock.time_since_boot());
         driver::run_worker_loop(engine, &clock, &GrpcDialer::new(credentials), &mut handlers).await;
         Ok(())
     }
 
     fn into_identity(self) -> Result<Identity, ClientError> {
-        let invalid = |field: &str, problem: String| Rejection::Invalid {
-            field: field.to_owned(),
-            problem,
-        };
+        let invalid = |field: &str, problem: String| Rejection::Invalid { field: field.to_owned(), problem };
         for queue in &self.queues {
             validate::validate_name("queue", queue)?;
         }

@@ -9,9 +9,7 @@ use std::ffi::OsString;
 use std::time::{Duration, Instant};
 
 fn client(cluster: &FakeCluster, credentials: impl Into<Credentials>) -> Client {
-    let builder = Client::builder()
-        .endpoints(cluster.endpoints())
-        .credentials(credentials);
+    let builder = Client::builder().endpoints(cluster.endpoints()).credentials(credentials);
     builder.build().expect("addresses")
 }
 
@@ -21,14 +19,9 @@ async fn a_call_whose_answer_was_lost_creates_one_token() {
     cluster.inject_call_fault(Call::CreateToken, Fault::AnswerBroken);
     let admin = client(&cluster, credentials());
     cluster.set_fixed_reply::<v1::CreateTokenRequest>(v1::CreateTokenReply { id: 1 });
-    let request = v1::CreateTokenRequest {
-        name: "ann".to_owned(),
-        ..Default::default()
-    };
+    let request = v1::CreateTokenRequest { name: "ann".to_owned(), ..Default::default() };
     let token = admin.create_token(request).await.expect("created");
-    let [sent] = &cluster.executed_requests::<v1::CreateTokenRequest>()[..] else {
-        panic!("expected one token")
-    };
+    let [sent] = &cluster.executed_requests::<v1::CreateTokenRequest>()[..] else { panic!("expected one token") };
     assert!(SecretHash(sent.secret_sha256[..].try_into().expect("a hash")).matches(&token));
 }
 
@@ -68,10 +61,7 @@ async fn a_token_file_is_read_again_when_its_token_was_refused() {
 #[tokio::test]
 async fn permission_error_includes_advice() {
     let cluster = FakeCluster::start(1);
-    let refusal = failure(
-        v1::FailureKind::Denied,
-        "\"ann\" has no access to namespace \"shop\", only to batch",
-    );
+    let refusal = failure(v1::FailureKind::Denied, "\"ann\" has no access to namespace \"shop\", only to batch");
     cluster.inject_node_faults(0, [Fault::Refuse(refusal)]);
     let error = client(&cluster, credentials()).status().await.expect_err("refused");
     assert_eq!(

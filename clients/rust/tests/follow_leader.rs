@@ -37,18 +37,11 @@ fn accepting_cluster(nodes: usize) -> FakeCluster {
     cluster.set_handler(move |request: v1::SubmitRequest| {
         let name = request.task.and_then(|task| task.name);
         if let existing_task @ Some(_) = names.get(&name).copied().filter(|_| name.is_some()) {
-            return Err(v1::Failure {
-                existing_task,
-                ..failure(v1::FailureKind::NameTaken, "taken")
-            });
+            return Err(v1::Failure { existing_task, ..failure(v1::FailureKind::NameTaken, "taken") });
         }
         id += 1;
         names.insert(name.clone(), id);
-        Ok(v1::SubmitReply {
-            id,
-            name,
-            ..Default::default()
-        })
+        Ok(v1::SubmitReply { id, name, ..Default::default() })
     });
     cluster
 }
@@ -59,9 +52,7 @@ fn accepted_count(cluster: &FakeCluster) -> usize {
 
 #[track_caller]
 fn assert_unreachable(error: &ClientError, is_outcome_unknown: bool) {
-    let ClientError::Unreachable { outcome_unknown, .. } = error else {
-        panic!("{error:?}")
-    };
+    let ClientError::Unreachable { outcome_unknown, .. } = error else { panic!("{error:?}") };
     assert_eq!(*outcome_unknown, is_outcome_unknown, "{error:?}");
 }
 
@@ -107,10 +98,7 @@ async fn leader_outside_the_endpoint_list_is_learned() {
 #[tokio::test]
 async fn unreachable_leader_hint_does_not_fail_the_call() {
     let cluster = accepting_cluster(1);
-    let unreachable = v1::Failure {
-        leader: "127.0.0.1:1".to_owned(),
-        ..failure(v1::FailureKind::NotLeader, "not me")
-    };
+    let unreachable = v1::Failure { leader: "127.0.0.1:1".to_owned(), ..failure(v1::FailureKind::NotLeader, "not me") };
     cluster.inject_node_faults(0, [Fault::Refuse(unreachable.clone()), Fault::Refuse(unreachable)]);
     submit_sample(&cluster).await.expect("accepted");
 }
@@ -134,10 +122,8 @@ async fn batch_item_with_retryable_failure_is_retried_not_refused() {
     cluster.inject_node_faults(0, [Fault::AnswerBroken]);
     let deposed = Fault::RefuseItems(failure(v1::FailureKind::NotLeader, "not me"));
     cluster.inject_node_faults(0, [deposed.clone()]);
-    let results = client(&cluster)
-        .submit_many(&[named_submission("a"), named_submission("b")])
-        .await
-        .expect("answered");
+    let results =
+        client(&cluster).submit_many(&[named_submission("a"), named_submission("b")]).await.expect("answered");
     let ids: Vec<u64> = results.into_iter().map(|result| result.expect("accepted").id).collect();
     assert_eq!(ids, [1, 2]);
     assert_eq!(accepted_count(&cluster), 2, "each once");
@@ -225,24 +211,14 @@ async fn unreachable_error_lists_the_error_of_each_node() {
     cluster.stop(2).await;
     let began = std::time::Instant::now();
     let error = submit_sample(&cluster).await.expect_err("nobody leads");
-    assert!(
-        began.elapsed() < options().deadline + Duration::from_millis(500),
-        "{:?}",
-        began.elapsed()
-    );
+    assert!(began.elapsed() < options().deadline + Duration::from_millis(500), "{:?}", began.elapsed());
     let text = error.to_string();
     let endpoints = cluster.endpoints();
     for (endpoint, words) in endpoints.iter().zip(["knows no leader", "no answer within", "refused"]) {
-        let line = text
-            .lines()
-            .find(|line| line.contains(endpoint.as_str()))
-            .expect(endpoint);
+        let line = text.lines().find(|line| line.contains(endpoint.as_str())).expect(endpoint);
         assert!(line.contains(words), "{line}");
     }
-    assert!(
-        text.contains("not known"),
-        "one of them may have carried it out: {text}"
-    );
+    assert!(text.contains("not known"), "one of them may have carried it out: {text}");
     assert!(error.is_unreachable());
 }
 
@@ -260,15 +236,9 @@ async fn no_attempt_starts_just_before_the_deadline() {
     let cluster = accepting_cluster(2);
     cluster.set_leader(Some(1));
     cluster.inject_node_faults(0, [Fault::Hang]);
-    let options = Options {
-        attempt_timeout: options().deadline.mul_f64(0.91),
-        ..options()
-    };
+    let options = Options { attempt_timeout: options().deadline.mul_f64(0.91), ..options() };
     let client = client_with(cluster.endpoints(), options);
-    client
-        .submit(sample_submission())
-        .await
-        .expect_err("no time for the second node");
+    client.submit(sample_submission()).await.expect_err("no time for the second node");
     assert_eq!(accepted_count(&cluster), 0);
 }
 
@@ -301,16 +271,10 @@ async fn non_tls_server_gives_an_unreachable_error() {
 #[tokio::test]
 async fn overloaded_call_is_retried_unless_the_delay_exceeds_the_deadline() {
     let cluster = accepting_cluster(1);
-    let full = v1::Failure {
-        retry_after_ms: 20,
-        ..failure(v1::FailureKind::Overloaded, "too many requests")
-    };
+    let full = v1::Failure { retry_after_ms: 20, ..failure(v1::FailureKind::Overloaded, "too many requests") };
     cluster.inject_node_faults(0, [Fault::Refuse(full.clone()), Fault::Refuse(full.clone())]);
     submit_sample(&cluster).await.expect("accepted at the third try");
-    let patience = v1::Failure {
-        retry_after_ms: 60_000,
-        ..full
-    };
+    let patience = v1::Failure { retry_after_ms: 60_000, ..full };
     cluster.inject_node_faults(0, [Fault::Refuse(patience)]);
     let error = submit_sample(&cluster).await.expect_err("a minute is too long");
     assert_eq!(error.refusal(), Some(v1::FailureKind::Overloaded));
@@ -324,10 +288,7 @@ async fn a_batch_has_a_result_for_each_task_in_order() {
     let bad = named_submission("");
     let batch = [named_submission("a"), bad, named_submission("a"), named_submission("b")];
     let results = client.submit_many(&batch).await.expect("answered");
-    let ids: Vec<_> = results
-        .iter()
-        .map(|result| result.as_ref().ok().map(|reply| reply.id))
-        .collect();
+    let ids: Vec<_> = results.iter().map(|result| result.as_ref().ok().map(|reply| reply.id)).collect();
     assert_eq!(ids, [Some(1), None, None, Some(2)]);
     assert!(matches!(results[1], Err(ClientError::Invalid(_))));
     assert_eq!(accepted_count(&cluster), 2);
@@ -352,20 +313,12 @@ async fn a_long_stream_of_tasks_is_submitted_in_order() {
 async fn pipeline_answers_every_submitter_despite_faults() {
     let cluster = accepting_cluster(3);
     cluster.set_leader(Some(1));
-    let full = v1::Failure {
-        retry_after_ms: 1,
-        ..failure(v1::FailureKind::Overloaded, "full")
-    };
+    let full = v1::Failure { retry_after_ms: 1, ..failure(v1::FailureKind::Overloaded, "full") };
     cluster.inject_node_faults(1, [Fault::AnswerBroken, Fault::Refuse(full), Fault::AnswerLost]);
     let pipeline = client(&cluster).pipeline();
     let submitters = (0..200).map(|n| {
         let pipeline = pipeline.clone();
-        async move {
-            pipeline
-                .submit(&named_submission(&format!("task-{n}")))
-                .await
-                .map(|reply| reply.name)
-        }
+        async move { pipeline.submit(&named_submission(&format!("task-{n}"))).await.map(|reply| reply.name) }
     });
     for (n, name) in futures::future::join_all(submitters).await.into_iter().enumerate() {
         assert_eq!(name.expect("accepted"), Some(format!("task-{n}")));
@@ -388,21 +341,11 @@ async fn pipeline_without_a_leader_fails_at_the_deadline() {
 }
 
 fn wait_reply(state: v1::RunState) -> v1::WaitReply {
-    let run = Some(v1::Run {
-        state: state.into(),
-        ..Default::default()
-    });
-    v1::WaitReply {
-        ended: state == v1::RunState::Finished,
-        task: None,
-        run,
-    }
+    let run = Some(v1::Run { state: state.into(), ..Default::default() });
+    v1::WaitReply { ended: state == v1::RunState::Finished, task: None, run }
 }
 
-const RUN: RunId = RunId {
-    task: TaskId(1),
-    number: 1,
-};
+const RUN: RunId = RunId { task: TaskId(1), number: 1 };
 
 #[tokio::test]
 async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
@@ -410,23 +353,10 @@ async fn log_stream_resumes_at_its_offset_after_a_disconnect() {
     let text = b"0123456789abcdef";
     cluster.set_stream_handler(|v1::LogsRequest { offset, .. }| {
         let (data, end) = (text[offset as usize..][..8].into(), offset == 8);
-        let chunk = Ok(v1::LogsChunk {
-            offset,
-            data,
-            attempt: 1,
-            end,
-            ..Default::default()
-        });
-        Ok(if end {
-            vec![chunk]
-        } else {
-            vec![chunk, Err(tonic::Status::unavailable("broken"))]
-        })
+        let chunk = Ok(v1::LogsChunk { offset, data, attempt: 1, end, ..Default::default() });
+        Ok(if end { vec![chunk] } else { vec![chunk, Err(tonic::Status::unavailable("broken"))] })
     });
-    let mut logs = client(&cluster).logs(LogsQuery {
-        follow: true,
-        ..LogsQuery::for_run(RUN)
-    });
+    let mut logs = client(&cluster).logs(LogsQuery { follow: true, ..LogsQuery::for_run(RUN) });
     let mut read = Vec::new();
     while let Some(chunk) = logs.next().await {
         let chunk = chunk.expect("goes on");
@@ -442,13 +372,7 @@ async fn output_of_an_unknown_run_is_refused_once() {
     let cluster = accepting_cluster(1);
     cluster.inject_node_faults(0, [Fault::Refuse(failure(v1::FailureKind::NotFound, "no run"))]);
     let mut logs = client(&cluster).logs(LogsQuery::for_run(RUN));
-    assert!(
-        logs.next()
-            .await
-            .expect("an answer")
-            .expect_err("no such run")
-            .is_not_found()
-    );
+    assert!(logs.next().await.expect("an answer").expect_err("no such run").is_not_found());
     assert!(logs.next().await.is_none());
 }
 

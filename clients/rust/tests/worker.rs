@@ -88,34 +88,19 @@ fn unpack_result(completed: pb::Completed) -> (Verdict, String, Vec<u8>) {
 #[tokio::test]
 async fn a_handler_gets_its_job_and_its_answer_is_reported() {
     let mut leader = FakeLeader::start().await;
-    let worker = worker(&leader)
-        .queue("r")
-        .label("zone", "a")
-        .run(|job: Job| async move {
-            let facts = (
-                job.queue(),
-                job.run_id(),
-                job.attempt(),
-                job.token(),
-                job.scheduled_at().as_millis(),
-            );
-            assert_eq!(facts, ("q", run_id(1), 2, token(1), 5));
-            assert_eq!(
-                (job.params()[0].0.as_str(), job.task_name(), job.deadline()),
-                ("k", Some("t"), None)
-            );
-            assert_eq!(job.inputs()["extract"], "rows");
-            assert_eq!(job.follows(), Some(run_id(9)));
-            let numbers: Vec<u32> = job.payload_as_json()?;
-            HandlerResult::json(&numbers.iter().sum::<u32>())
-        });
+    let worker = worker(&leader).queue("r").label("zone", "a").run(|job: Job| async move {
+        let facts = (job.queue(), job.run_id(), job.attempt(), job.token(), job.scheduled_at().as_millis());
+        assert_eq!(facts, ("q", run_id(1), 2, token(1), 5));
+        assert_eq!((job.params()[0].0.as_str(), job.task_name(), job.deadline()), ("k", Some("t"), None));
+        assert_eq!(job.inputs()["extract"], "rows");
+        assert_eq!(job.follows(), Some(run_id(9)));
+        let numbers: Vec<u32> = job.payload_as_json()?;
+        HandlerResult::json(&numbers.iter().sum::<u32>())
+    });
     let worker = tokio::spawn(worker);
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
     let hello = &stream.hello;
-    assert_eq!(
-        (hello.worker.as_str(), hello.slots, &hello.queues[..]),
-        ("w", 2, &["q".to_owned(), "r".into()][..])
-    );
+    assert_eq!((hello.worker.as_str(), hello.slots, &hello.queues[..]), ("w", 2, &["q".to_owned(), "r".into()][..]));
     assert_eq!(hello.labels["zone"], "a");
     stream.send_runs(vec![job_to_wire(&job(1, "[1, 2, 39]"))]).await;
     assert_eq!(
@@ -158,10 +143,7 @@ async fn handler_errors_panics_and_snoozes_are_reported_as_verdicts() {
     }
     // Of another queue, or no work for a remote worker: it fails visibly.
     let mut other = job(8, "");
-    other.action = Action::Worker(WorkerAction {
-        queue: "z".into(),
-        ..WorkerAction::default()
-    });
+    other.action = Action::Worker(WorkerAction { queue: "z".into(), ..WorkerAction::default() });
     let mut sample = job(9, "");
     sample.action = Action::Sample(SampleAction::default());
     for (wrong, why) in [(other, "queue z"), (sample, "sample")] {
@@ -197,10 +179,7 @@ async fn attempt_starts_once_and_its_result_is_resent_until_recorded() {
     let mut third = leader.accept_and_welcome_worker(LONG_LEASE).await;
     assert!(third.hello.held.is_empty(), "recorded and forgotten");
     third.send_runs(vec![wire_run(1), wire_run(2)]).await;
-    assert_eq!(
-        third.wait_for_completion_report().await.attempt,
-        Some(attempt_to_wire(run_id(2), token(2)))
-    );
+    assert_eq!(third.wait_for_completion_report().await.attempt, Some(attempt_to_wire(run_id(2), token(2))));
     assert_eq!(begun.load(Ordering::SeqCst), 2, "the first once, the second once");
     worker.abort();
 }
@@ -225,19 +204,10 @@ async fn job_keeps_running_across_a_leader_change() {
     stream.send_runs(vec![wire_run(1)]).await;
     let progress = next_progress(&mut stream).await;
     assert_eq!((progress.percent, progress.message.as_str()), (Some(40), "half"));
-    stream
-        .send(ToWorker {
-            redirect: Some(pb::Redirect { leader: new.address() }),
-            ..ToWorker::default()
-        })
-        .await;
+    stream.send(ToWorker { redirect: Some(pb::Redirect { leader: new.address() }), ..ToWorker::default() }).await;
     let mut stream = new.accept_and_welcome_worker(LONG_LEASE).await;
     assert_eq!(stream.hello.held.len(), 1);
-    assert_eq!(
-        self::next_progress(&mut stream).await.message,
-        "half",
-        "the new leader hears it, too"
-    );
+    assert_eq!(self::next_progress(&mut stream).await.message, "half", "the new leader hears it, too");
     go_on.send(()).expect("the handler waits");
     assert_eq!(verdict(&stream.wait_for_completion_report().await), Verdict::Success);
     worker.abort();
@@ -285,12 +255,7 @@ async fn output_is_read_and_followed_and_ends_with_the_job() {
     for (request, line) in [(1, Some("one")), (2, Some("two")), (3, None)] {
         stream.send(ask(request, offset)).await;
         match line {
-            Some(line) => tx
-                .as_ref()
-                .expect("open")
-                .send(line.to_owned())
-                .await
-                .expect("the handler reads"),
+            Some(line) => tx.as_ref().expect("open").send(line.to_owned()).await.expect("the handler reads"),
             None => drop(tx.take()),
         }
         let chunk = loop {
@@ -352,16 +317,10 @@ async fn exceeded_time_limit_fails_the_attempt() {
         std::future::pending::<()>().await
     }));
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
-    let limited = wire::Job {
-        time_limit: Some(Duration::from_millis(50)),
-        ..job(1, "")
-    };
+    let limited = wire::Job { time_limit: Some(Duration::from_millis(50)), ..job(1, "") };
     stream.send_runs(vec![job_to_wire(&limited)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
-    assert!(
-        verdict == Verdict::Failure && reason.contains("time limit of 50ms"),
-        "{reason}"
-    );
+    assert!(verdict == Verdict::Failure && reason.contains("time limit of 50ms"), "{reason}");
     worker.abort();
 }
 
@@ -408,22 +367,14 @@ async fn handler_without_progress_fails_at_the_progress_timeout() {
         }
     }));
     let mut stream = leader.accept_and_welcome_worker(LONG_LEASE).await;
-    stream
-        .send_runs(vec![run_with_progress_timeout(1, "diligent", 1000)])
-        .await;
+    stream.send_runs(vec![run_with_progress_timeout(1, "diligent", 1000)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
     assert!(verdict == Verdict::Success, "{reason}");
     stream.send_result_recorded(run_id(1), token(1)).await;
     stream.send_runs(vec![run_with_progress_timeout(2, "lazy", 50)]).await;
     let (verdict, reason, _) = unpack_result(stream.wait_for_completion_report().await);
-    assert_eq!(
-        told.recv().await,
-        Some(StopCause::NoProgress(Duration::from_millis(50)))
-    );
-    assert!(
-        verdict == Verdict::Failure && reason.contains("no progress for 50ms"),
-        "{reason}"
-    );
+    assert_eq!(told.recv().await, Some(StopCause::NoProgress(Duration::from_millis(50))));
+    assert!(verdict == Verdict::Failure && reason.contains("no progress for 50ms"), "{reason}");
     worker.abort();
 }
 
@@ -487,18 +438,12 @@ async fn lost_contact_stops_and_abandons_running_attempts_in_time() {
     let began = Instant::now();
     let mut stream = leader.accept_and_welcome_worker(SHORT_LEASE).await;
     stream.acknowledges = false;
-    let leased = wire::Job {
-        lease: SHORT_LEASE,
-        ..job(1, "")
-    };
+    let leased = wire::Job { lease: SHORT_LEASE, ..job(1, "") };
     stream.send_runs(vec![job_to_wire(&leased)]).await;
     let (why, at, dropped) = told.recv().await.expect("the handler is told");
     assert_eq!(why, StopCause::ContactLost);
     let after = at.duration_since(began);
-    assert!(
-        after >= SHORT_LEASE * 5 / 10,
-        "told after {after:?} of a lease of {SHORT_LEASE:?}"
-    );
+    assert!(after >= SHORT_LEASE * 5 / 10, "told after {after:?} of a lease of {SHORT_LEASE:?}");
     assert!(dropped.await.is_err());
     let after = began.elapsed();
     assert!(
@@ -559,10 +504,7 @@ async fn invalid_worker_settings_are_refused_at_once() {
         (at(Worker::new("q").label("", "x")), "labels"),
     ] {
         let error = refused(worker).await;
-        assert!(
-            matches!(error, ClientError::Invalid(_)) && error.to_string().contains(field),
-            "{error}"
-        );
+        assert!(matches!(error, ClientError::Invalid(_)) && error.to_string().contains(field), "{error}");
     }
     let many = (0..33).fold(Worker::new("q"), |worker, n| worker.queue(n.to_string()));
     assert!(refused(at(many)).await.to_string().contains("at most 32"));

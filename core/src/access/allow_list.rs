@@ -63,10 +63,7 @@ impl AllowList {
         let most = limits::ALLOW_LIST_NAMES_MAX;
         let Some(names) = &self.0 else { return Ok(()) };
         if names.len() > most {
-            return Err(Rejection::invalid(
-                field,
-                format!("{} names given, at most {most}", names.len()),
-            ));
+            return Err(Rejection::invalid(field, format!("{} names given, at most {most}", names.len())));
         }
         names.iter().try_for_each(|name| validate::validate_name(field, name))
     }

@@ -82,11 +82,7 @@ impl AuditLine {
         for object in &self.objects {
             let _ = write!(text, "\n{object}");
         }
-        Sha256::new()
-            .chain_update(self.previous)
-            .chain_update(text)
-            .finalize()
-            .into()
+        Sha256::new().chain_update(self.previous).chain_update(text).finalize().into()
     }
 }
 

@@ -51,11 +51,7 @@ mod tests {
             ("acme/", "docker.io/acme/backup", true),
             ("acme/", "evil.example/acme/backup", false),
         ] {
-            assert_eq!(
-                is_allowed(&AllowList::from_names([entry]), image),
-                allowed,
-                "{entry}, {image}"
-            );
+            assert_eq!(is_allowed(&AllowList::from_names([entry]), image), allowed, "{entry}, {image}");
         }
         assert!(is_allowed(&AllowList::ANY, "alpine") && !is_allowed(&AllowList::from_names::<String>([]), "alpine"));
     }

@@ -123,11 +123,7 @@ impl NamespaceRules {
             let found: Option<Namespace> = read_record(view, &Key::Namespace(name), Kind::Namespace)?;
             if let Some(found) = found {
                 let rules = found.rules;
-                return Ok(if name == namespace {
-                    rules
-                } else {
-                    rules.into_inherited()
-                });
+                return Ok(if name == namespace { rules } else { rules.into_inherited() });
             }
         }
         Ok(Self::default())
@@ -136,10 +132,7 @@ impl NamespaceRules {
     /// Returns the rules of `default` as they apply to another namespace: without users. Commands of one user can read each other, so an
     /// admin allows users for each namespace.
     pub fn into_inherited(self) -> Self {
-        Self {
-            users: Self::default().users,
-            ..self
-        }
+        Self { users: Self::default().users, ..self }
     }
 
     /// Whether commands may run as root: only if the list of users names it.
@@ -167,11 +160,8 @@ impl NamespaceRules {
     }
 
     fn check_user(&self, namespace: &str, user: &str) -> Result<(), Rejection> {
-        let (user, is_allowed) = if is_root(user) {
-            ("root", self.allows_root())
-        } else {
-            (user, self.users.allows(user))
-        };
+        let (user, is_allowed) =
+            if is_root(user) { ("root", self.allows_root()) } else { (user, self.users.allows(user)) };
         if is_allowed {
             return Ok(());
         }
@@ -180,11 +170,7 @@ impl NamespaceRules {
             Some(names) => {
                 let names: Vec<&str> = names.iter().map(String::as_str).chain([user]).collect();
                 let is_plain = names.iter().all(|name| is_plain_word(name));
-                if is_plain {
-                    names.join(",")
-                } else {
-                    "USER,…".to_owned()
-                }
+                if is_plain { names.join(",") } else { "USER,…".to_owned() }
             }
             None => "root,USER,…".to_owned(),
         };
@@ -207,9 +193,7 @@ impl NamespaceRules {
     /// # Errors
     /// Names the rule that forbids the address.
     pub fn check_host(&self, host: &str) -> Result<(), Rejection> {
-        self.egress_rule()
-            .check_host(host)
-            .map_err(|e| denied_error(e.to_string()))
+        self.egress_rule().check_host(host).map_err(|e| denied_error(e.to_string()))
     }
 
     /// Checks the address of a recipient.
@@ -232,11 +216,7 @@ impl NamespaceRules {
     /// default where commands are.
     pub fn egress_rule(&self) -> EgressRule {
         let default = || {
-            if self.actions.allows("command") {
-                EgressRule::PRIVATE
-            } else {
-                EgressRule::PUBLIC
-            }
+            if self.actions.allows("command") { EgressRule::PRIVATE } else { EgressRule::PUBLIC }
         };
         self.http.clone().unwrap_or_else(default)
     }
@@ -256,10 +236,7 @@ impl NamespaceRules {
         if let Some(unknown) = actions.find(|action| !ACTION_KINDS.contains(&action.as_str())) {
             return Err(Rejection::invalid(
                 "actions",
-                format!(
-                    "{unknown:?} is not an action; expected one of {}",
-                    ACTION_KINDS.join(", ")
-                ),
+                format!("{unknown:?} is not an action; expected one of {}", ACTION_KINDS.join(", ")),
             ));
         }
         let mut domains = self.mail_domains.names().into_iter().flatten();

@@ -71,10 +71,7 @@ impl Provider {
     pub fn check(&self, name: &str) -> Result<(), Rejection> {
         // It is part of an address.
         if !(1..=32).contains(&name.len()) || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)) {
-            return Err(Rejection::invalid(
-                "name",
-                "expected 1 to 32 letters, digits, - or _, for example company",
-            ));
+            return Err(Rejection::invalid("name", "expected 1 to 32 letters, digits, - or _, for example company"));
         }
         validate::validate_name("issuer", &self.issuer)?;
         validate::validate_name("client_id", &self.client_id)?;
@@ -83,10 +80,7 @@ impl Provider {
         }
         let most = limits::SIGN_ON_RULES_MAX;
         if self.rules.len() > most {
-            return Err(Rejection::invalid(
-                "rules",
-                format!("{} given, at most {most}", self.rules.len()),
-            ));
+            return Err(Rejection::invalid("rules", format!("{} given, at most {most}", self.rules.len())));
         }
         self.rules.iter().try_for_each(SignOnRule::check)
     }
@@ -97,19 +91,14 @@ impl SignOnRule {
         let most = limits::RULE_CLAIMS_MAX;
         // Without a claim, everyone with an account at the provider would get in.
         if !(1..=most).contains(&self.claims.len()) {
-            return Err(Rejection::invalid(
-                "claims",
-                format!("expected 1 to {most}, for example groups=ops"),
-            ));
+            return Err(Rejection::invalid("claims", format!("expected 1 to {most}, for example groups=ops")));
         }
         for text in self.claims.keys().chain(self.claims.values()) {
             validate::validate_name("claims", text)?;
         }
         if self.grant.role.is_for_workers() || self.grant.role == Role::Node {
-            let problem = format!(
-                "{} is not for people; expected viewer, runner, submitter, operator or admin",
-                self.grant.role
-            );
+            let problem =
+                format!("{} is not for people; expected viewer, runner, submitter, operator or admin", self.grant.role);
             return Err(Rejection::invalid("role", problem));
         }
         Rights::from(self.grant.clone()).check()

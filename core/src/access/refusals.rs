@@ -30,12 +30,7 @@ impl RefusalCounter {
         let is_full =
             self.0.len() >= limits::REFUSAL_RECORDS_PER_MINUTE_MAX && !self.0.contains_key(&(principal, call));
         let principal = principal.filter(|_| !is_full);
-        let refusal = self.0.entry((principal, call)).or_insert(Refusal {
-            principal,
-            address,
-            call,
-            times: 0,
-        });
+        let refusal = self.0.entry((principal, call)).or_insert(Refusal { principal, address, call, times: 0 });
         refusal.address = address;
         refusal.times += 1;
     }

@@ -30,16 +30,8 @@ pub enum Role {
 
 impl Role {
     /// All roles.
-    pub const ALL: [Role; 8] = [
-        Role::Viewer,
-        Role::Runner,
-        Role::Submitter,
-        Role::Operator,
-        Role::Admin,
-        Role::Worker,
-        Role::Node,
-        Role::App,
-    ];
+    pub const ALL: [Role; 8] =
+        [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Admin, Role::Worker, Role::Node, Role::App];
 
     /// Returns the role's name in API, command line and docs.
     pub fn as_str(self) -> &'static str {
@@ -111,18 +103,8 @@ impl Grant {
 }
 
 impl From<Grant> for Rights {
-    fn from(
-        Grant {
-            role,
-            namespaces,
-            tasks,
-        }: Grant,
-    ) -> Self {
-        Self {
-            namespaces,
-            tasks,
-            ..Self::from_role(role)
-        }
+    fn from(Grant { role, namespaces, tasks }: Grant) -> Self {
+        Self { namespaces, tasks, ..Self::from_role(role) }
     }
 }
 
@@ -171,18 +153,12 @@ impl Rights {
         kept.sort_by_key(|grant| !grant.namespaces.is_any());
         let mut kept = kept.into_iter();
         let first = Self::from(kept.next()?);
-        Some(Self {
-            more: kept.collect(),
-            ..first
-        })
+        Some(Self { more: kept.collect(), ..first })
     }
 
     /// Returns role, namespaces and tasks of each grant.
     pub fn grants(&self) -> impl Iterator<Item = (Role, &AllowList, &AllowList)> {
-        let more = self
-            .more
-            .iter()
-            .map(|grant| (grant.role, &grant.namespaces, &grant.tasks));
+        let more = self.more.iter().map(|grant| (grant.role, &grant.namespaces, &grant.tasks));
         [(self.role, &self.namespaces, &self.tasks)].into_iter().chain(more)
     }
 
@@ -194,9 +170,7 @@ impl Rights {
     /// Returns the namespaces of all grants.
     pub fn all_namespaces(&self) -> AllowList {
         let lists: Option<Vec<_>> = self.grants().map(|(_, namespaces, _)| namespaces.names()).collect();
-        lists.map_or(AllowList::ANY, |lists| {
-            AllowList::from_names(lists.into_iter().flatten())
-        })
+        lists.map_or(AllowList::ANY, |lists| AllowList::from_names(lists.into_iter().flatten()))
     }
 
     /// Whether a grant includes a role for the task with a name; without a name, for the whole namespace.
@@ -223,11 +197,7 @@ impl Rights {
                 format!("the role {role} has access to all namespaces; choose another role, or no namespaces"),
             ));
         }
-        for (field, list) in [
-            ("workers", &self.workers),
-            ("queues", &self.queues),
-            ("labels", &self.labels),
-        ] {
+        for (field, list) in [("workers", &self.workers), ("queues", &self.queues), ("labels", &self.labels)] {
             if !role.is_for_workers() && !list.is_any() {
                 return Err(Rejection::invalid(
                     field,
@@ -242,10 +212,7 @@ impl Rights {
         }
         // So access to all namespaces always means access to all tasks.
         if !self.tasks.is_any() && self.namespaces.is_any() {
-            return Err(Rejection::invalid(
-                "tasks",
-                "are names within namespaces; give these, too",
-            ));
+            return Err(Rejection::invalid("tasks", "are names within namespaces; give these, too"));
         }
         self.tasks.check("tasks")?;
         self.namespaces.check("namespaces")

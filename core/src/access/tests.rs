@@ -11,10 +11,7 @@ fn rules_of_a_namespace_limit_its_tasks() {
         images: AllowList::from_names(["ghcr.io/acme/"]),
         ..NamespaceRules::default()
     };
-    let only_http = NamespaceRules {
-        actions: AllowList::from_names(["http"]),
-        ..NamespaceRules::default()
-    };
+    let only_http = NamespaceRules { actions: AllowList::from_names(["http"]), ..NamespaceRules::default() };
     let command = |user| ActionSummary::Command { user };
     let default = NamespaceRules::default();
     let http = |host| ActionSummary::Http { host };
@@ -37,16 +34,8 @@ fn rules_of_a_namespace_limit_its_tasks() {
         (&rules, command(Some("db")), "user \"db\", only root, www"),
         (&rules, http("10.0.0.1"), "rule is http public"),
         (&rules, mail(&["a%example.com@example.org"]), "only example.org"),
-        (
-            &rules,
-            mail(&["a@example.org", "b@example.com"]),
-            "\"example.com\", only example.org",
-        ),
-        (
-            &rules,
-            kubernetes(&["ghcr.io/acme/backup", "alpine"]),
-            "image \"alpine\", only ghcr.io/acme/",
-        ),
+        (&rules, mail(&["a@example.org", "b@example.com"]), "\"example.com\", only example.org"),
+        (&rules, kubernetes(&["ghcr.io/acme/backup", "alpine"]), "image \"alpine\", only ghcr.io/acme/"),
         (&only_http, ActionSummary::Worker, "action \"worker\", only http"),
         (&only_http, command(None), "action \"command\", only http"),
         // Without commands, private addresses are out of reach by default.
@@ -62,10 +51,7 @@ fn rules_of_a_namespace_limit_its_tasks() {
 }
 
 fn rules_with_users(users: AllowList) -> NamespaceRules {
-    NamespaceRules {
-        users,
-        ..NamespaceRules::default()
-    }
+    NamespaceRules { users, ..NamespaceRules::default() }
 }
 
 #[test]
@@ -96,13 +82,7 @@ fn refusal_of_a_user_names_the_command_that_allows_it() {
         (&none, "shop", "db", "\"db\" or any other", "shop --users db"),
         (&www, "shop", "0", "\"root\", only www", "shop --users www,root"),
         (&www, "a;b", "$(id)", "\"$(id)\", only www", "NS --users USER,…"),
-        (
-            &AllowList::ANY,
-            "shop",
-            "root",
-            "\"root\", which `any` does not include",
-            "shop --users root,USER,…",
-        ),
+        (&AllowList::ANY, "shop", "root", "\"root\", which `any` does not include", "shop --users root,USER,…"),
     ] {
         let found = rules_with_users(users.clone()).check(namespace, ActionSummary::Command { user: Some(user) });
         let expected = format!(
@@ -120,17 +100,10 @@ fn refusals_are_counted_for_a_limited_number_of_callers() {
         refusals.record(Some(Principal::Token(id)), None, Call::Submit);
         refusals.record(Some(Principal::Token(1)), None, Call::Submit);
     }
-    let Some(AccessChange::CallsRefused(counts)) = refusals.take() else {
-        panic!("no report")
-    };
+    let Some(AccessChange::CallsRefused(counts)) = refusals.take() else { panic!("no report") };
     assert_eq!(counts.len(), limits::REFUSAL_RECORDS_PER_MINUTE_MAX + 1);
     assert_eq!(counts.iter().map(|refusal| refusal.times).sum::<u64>(), 20_000);
-    let of = |principal| {
-        counts
-            .iter()
-            .find(|refusal| refusal.principal == principal)
-            .map(|found| found.times)
-    };
+    let of = |principal| counts.iter().find(|refusal| refusal.principal == principal).map(|found| found.times);
     assert_eq!(of(Some(Principal::Token(1))), Some(10_001));
     assert_eq!(of(None), Some(10_000 - limits::REFUSAL_RECORDS_PER_MINUTE_MAX as u64));
     assert!(refusals.take().is_none(), "a new minute");

@@ -70,20 +70,14 @@ impl NewToken {
         match self.exchange {
             None if role == Role::Node => return invalid("uses", "a node uses its token once; expected 1".to_owned()),
             Some(_) if role.is_for_workers() => {
-                return invalid(
-                    "uses",
-                    "a worker uses its token for every connection; leave this out".to_owned(),
-                );
+                return invalid("uses", "a worker uses its token for every connection; leave this out".to_owned());
             }
             Some(TokenExchangeTerms { uses_left: 0, .. }) => {
                 return invalid("uses", "is 0; expected at least 1".to_owned());
             }
             _ => {}
         }
-        for lifetime in [
-            self.lifetime_ms,
-            self.exchange.and_then(|exchange| exchange.lifetime_ms),
-        ] {
+        for lifetime in [self.lifetime_ms, self.exchange.and_then(|exchange| exchange.lifetime_ms)] {
             let most = limits::DURATION_MS_MAX;
             if lifetime.is_some_and(|ms| ms == 0 || ms > most) {
                 return invalid("lifetime", format!("expected 1 to {most} ms, or none"));

@@ -28,9 +28,7 @@ impl ClusterKeyRecord {
     /// Returns the epoch of a valid key.
     pub fn find_epoch(&self, fingerprint: &[u8; 16]) -> Option<u32> {
         let mut newest_first = self.keys.iter().rev();
-        newest_first
-            .find(|(_, known)| *known == fingerprint)
-            .map(|(epoch, _)| *epoch)
+        newest_first.find(|(_, known)| *known == fingerprint).map(|(epoch, _)| *epoch)
     }
 
     /// Whether the key of an epoch is valid.

@@ -129,11 +129,7 @@ impl<V: View> ApplyContext<'_, V> {
         if status.fail_reason.is_some() {
             self.stop_waiting(id, status)?;
         }
-        status.next = if status.waits_for.is_empty() {
-            NextRun::At(self.now())
-        } else {
-            NextRun::Never
-        };
+        status.next = if status.waits_for.is_empty() { NextRun::At(self.now()) } else { NextRun::Never };
         Ok(())
     }
 
@@ -242,11 +238,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Updates the tasks that wait for a task of this kind, after one of its runs has ended. Returns the number of tasks that keep waiting.
     pub(super) fn update_dependents_after_run(&mut self, kind: ScheduleKind, run: &Run) -> Result<u32, StorageFault> {
         let (parent, is_success) = (run.id.task, run.state == RunState::Finished);
-        let ended = if is_success {
-            TaskState::Finished
-        } else {
-            TaskState::Failed
-        };
+        let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
         let input = self.input_from(parent, Some(run))?;
         // A recurring task does not end, so its next run counts. A backfill repeats an earlier one.
         let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
@@ -308,10 +300,7 @@ impl<V: View> ApplyContext<'_, V> {
         self.edit_parents(id, |written| {
             // Otherwise a parent is gone or named twice, and the positions differ.
             if written.len() == present.len() {
-                let named = written
-                    .iter_mut()
-                    .zip(present)
-                    .filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
+                let named = written.iter_mut().zip(present).filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
                 named.for_each(|(old, new)| *old = new);
             }
         })
@@ -331,9 +320,7 @@ impl<V: View> ApplyContext<'_, V> {
 /// Returns how a definition names a task.
 fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
     let namespace = spec.namespace.clone();
-    spec.name
-        .clone()
-        .map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
+    spec.name.clone().map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
 }
 
 fn too_many_dependents_message(parent: impl std::fmt::Display) -> String {
@@ -343,11 +330,7 @@ fn too_many_dependents_message(parent: impl std::fmt::Display) -> String {
 
 /// Returns why waiting for a task is useless, if it has ended.
 fn parent_fail_reason(parent: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<String> {
-    if status.has_final_outcome() {
-        outcome_fail_reason(parent, status.state, on)
-    } else {
-        None
-    }
+    if status.has_final_outcome() { outcome_fail_reason(parent, status.state, on) } else { None }
 }
 
 fn outcome_fail_reason(parent: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<String> {

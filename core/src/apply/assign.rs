@@ -76,10 +76,7 @@ fn assign_one<V: View>(
     item: AssignItem,
     session: &Session,
 ) -> Result<Option<AttemptToken>, HandlerError> {
-    let Some(old) = ctx
-        .find_run(item.run)?
-        .filter(|run| run.state == RunState::Ready && !run.is_parent())
-    else {
+    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state == RunState::Ready && !run.is_parent()) else {
         return Ok(None);
     };
     if !WorkerRequirements::from_run(&old).allows_session(session) {
@@ -121,14 +118,7 @@ fn assign_one<V: View>(
     new.reason = String::new();
     // The start of a parent stands for those of its children.
     let is_first_start = old.attempts_count == 0 && old.child.is_none();
-    begin_attempt(
-        &mut new,
-        token,
-        session,
-        &status.policy,
-        (lease_ms, item.prefetch),
-        ctx.now(),
-    );
+    begin_attempt(&mut new, token, session, &status.policy, (lease_ms, item.prefetch), ctx.now());
     ctx.set_run(item.run, Some(&old), Some(&new))?;
     ctx.emit_effect(LeaderHint::StartAttempt {
         run: item.run,

@@ -131,16 +131,11 @@ impl<V: View> ApplyContext<'_, V> {
                 name: line.name,
                 address: shared.address,
                 call: shared.call,
-                outcome: if shared.is_refused {
-                    AuditOutcome::Refused(line.refused)
-                } else {
-                    AuditOutcome::Done
-                },
+                outcome: if shared.is_refused { AuditOutcome::Refused(line.refused) } else { AuditOutcome::Done },
                 objects: line.objects,
             };
             let key = Key::Audit(shared.log, head.next);
-            self.staged
-                .put(key.table(), key.encode(), encode(Kind::AuditLine, &line));
+            self.staged.put(key.table(), key.encode(), encode(Kind::AuditLine, &line));
             head.hash = line.hash();
             head.next += 1;
             if head.next - head.first > limits::AUDIT_LINES_MAX {
@@ -172,11 +167,7 @@ impl<V: View> ApplyContext<'_, V> {
                 self.delete(&Key::Audit(log, number));
                 count += 1;
             }
-            self.meta.audit[log as usize] = AuditLogPosition {
-                first: kept,
-                next,
-                hash,
-            };
+            self.meta.audit[log as usize] = AuditLogPosition { first: kept, next, hash };
         }
         Ok(count)
     }

@@ -31,9 +31,7 @@ pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWi
     }
     access.check_call(call_to_authorize(item), None)?;
     match &item.command {
-        Command::SessionOpen {
-            worker, labels, queues, ..
-        } => access.check_worker(worker, labels, queues)?,
+        Command::SessionOpen { worker, labels, queues, .. } => access.check_worker(worker, labels, queues)?,
         Command::Submit { spec, .. } | Command::Update { spec, .. } => {
             if matches!(item.command, Command::Submit { .. }) {
                 access.check_namespace(&spec.namespace)?;
@@ -43,9 +41,7 @@ pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWi
                 return Err(node_queue_error("only admins can submit tasks to it").into());
             }
         }
-        Command::SetCalendar {
-            namespace, calendar, ..
-        } => {
+        Command::SetCalendar { namespace, calendar, .. } => {
             access.check_namespace(namespace)?;
             if let Some(source) = &calendar.source {
                 access.check_calendar_source(source)?;
@@ -93,15 +89,13 @@ fn changes_node_queue_task<V: View>(ctx: &ApplyContext<'_, V>, command: &Command
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
         // A run keeps its queue when its task gets another one.
-        Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. } => ctx
-            .run(*run)
-            .and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?)),
-        Command::DismissProblem(id) => Problem::read(&*ctx.staged, id)?
-            .and_then(|problem| problem.report.task)
-            .map_or(Ok(false), of_task),
-        command => command
-            .task()
-            .map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
+        Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. } => {
+            ctx.run(*run).and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?))
+        }
+        Command::DismissProblem(id) => {
+            Problem::read(&*ctx.staged, id)?.and_then(|problem| problem.report.task).map_or(Ok(false), of_task)
+        }
+        command => command.task().map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
     };
     match found {
         Err(HandlerError::Reject(_)) => Ok(false),
@@ -121,9 +115,7 @@ pub(super) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
 }
 
 fn node_queue_error(problem: &str) -> Rejection {
-    Rejection::Denied {
-        problem: format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}"),
-    }
+    Rejection::Denied { problem: format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}") }
 }
 
 impl<V: View> ApplyContext<'_, V> {

@@ -64,10 +64,7 @@ pub(super) fn backfill<V: View>(
     }
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(Reply::Backfilled {
-        runs: created,
-        left_out: (asked - times.len()) as u64,
-    })
+    Ok(Reply::Backfilled { runs: created, left_out: (asked - times.len()) as u64 })
 }
 
 /// Returns the occurrences that have not finished and have no unfinished run. A LOST run is unfinished: it may still run.

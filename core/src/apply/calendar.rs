@@ -20,11 +20,7 @@ pub(super) fn set<V: View>(
     if old.is_none() {
         update_calendar_count(ctx, namespace, 1)?;
     }
-    let calendar = Calendar {
-        spec: spec.clone(),
-        generation: next_generation(ctx),
-        changed_at: ctx.now(),
-    };
+    let calendar = Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
     ctx.put(&Key::Calendar(namespace, name), Kind::Calendar, &calendar);
     // Closed occurrences are not needed.
     ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
@@ -35,9 +31,7 @@ pub(super) fn set<V: View>(
     } else if old.is_some_and(|old| old.spec.source.is_some()) {
         ctx.delete(&Key::SourceStatus(namespace, name));
     }
-    Ok(Reply::Calendar {
-        generation: calendar.generation,
-    })
+    Ok(Reply::Calendar { generation: calendar.generation })
 }
 
 pub(super) fn delete<V: View>(
@@ -89,11 +83,9 @@ fn next_generation<V: View>(ctx: &mut ApplyContext<'_, V>) -> u64 {
 fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Rejection> {
     let actual = old.map_or(0, |old| old.generation);
     match expected {
-        Some(expected) if expected != actual => Err(Rejection::Changed {
-            what: format!("calendar {name:?}"),
-            expected,
-            actual,
-        }),
+        Some(expected) if expected != actual => {
+            Err(Rejection::Changed { what: format!("calendar {name:?}"), expected, actual })
+        }
         _ => Ok(()),
     }
 }
@@ -105,10 +97,7 @@ fn require_unused<V: View>(ctx: &ApplyContext<'_, V>, namespace: &str, name: &st
     if users.is_empty() {
         return Ok(());
     }
-    let ids = users
-        .iter()
-        .take(most)
-        .map(|(key, _)| decode_trailing_task_id(key).map(|id| id.to_string()));
+    let ids = users.iter().take(most).map(|(key, _)| decode_trailing_task_id(key).map(|id| id.to_string()));
     let ids: Option<Vec<String>> = ids.collect();
     let ids = ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a calendar user".into()))?;
     let others = if users.len() > most { " and others" } else { "" };

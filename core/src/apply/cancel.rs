@@ -15,10 +15,7 @@ pub(super) fn cancel<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Resul
     let mut status = old.clone();
     ctx.stop_run(&mut status, &run, RunState::Terminated, "cancelled")?;
     ctx.set_status(id.task, Some(&old), Some(&status))?;
-    Ok(Reply::Run {
-        run: Some(id),
-        task: id.task,
-    })
+    Ok(Reply::Run { run: Some(id), task: id.task })
 }
 
 pub(super) fn cancel_all<V: View>(

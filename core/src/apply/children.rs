@@ -37,22 +37,14 @@ pub(super) fn expand<V: View>(
     let old_status = ctx.status(id.task)?;
     require_generation(id.task, &old_status, generation)?;
     let mut status = old_status.clone();
-    let count = old
-        .children
-        .map_or(workers.len(), |children| (children.total - children.finished) as usize);
+    let count = old.children.map_or(workers.len(), |children| (children.total - children.finished) as usize);
     let unfinished = ctx.unfinished_children_of_task(id.task)?.len();
     let problem = if count == 0 && old.children.is_none() {
         Some("no worker matches the task".to_owned())
     } else if count > limits::CHILDREN_MAX {
-        Some(format!(
-            "more than {} workers match the task; select fewer with labels",
-            limits::CHILDREN_MAX
-        ))
+        Some(format!("more than {} workers match the task; select fewer with labels", limits::CHILDREN_MAX))
     } else if unfinished + count > limits::UNFINISHED_CHILDREN_MAX {
-        Some(format!(
-            "the task would have more than {} unfinished children",
-            limits::UNFINISHED_CHILDREN_MAX
-        ))
+        Some(format!("the task would have more than {} unfinished children", limits::UNFINISHED_CHILDREN_MAX))
     } else {
         None
     };
@@ -73,27 +65,18 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
     let id = RunId::new(parent.id.task, number);
     let mut run = Run::new(id, status, parent.origin.clone(), parent.scheduled_at);
     // The parent has the place in the task's group, the deadline, the parameters and the inputs.
-    run.policy.group = status.policy.parallel.map(|limit| ConcurrencyGroup {
-        name: parallel_group_name(id.task),
-        limit,
-    });
+    run.policy.group =
+        status.policy.parallel.map(|limit| ConcurrencyGroup { name: parallel_group_name(id.task), limit });
     run.policy.rate = None;
     run.policy.each_worker = false;
     run.policy.finish_within_ms = None;
-    run.policy
-        .placement
-        .require
-        .clone_from(&parent.policy.placement.require);
+    run.policy.placement.require.clone_from(&parent.policy.placement.require);
     run.policy.placement.prefer.clear();
     run.queue.clone_from(&parent.queue);
     run.by.clone_from(&parent.by);
     run.trace = parent.trace;
-    run.child = Some(Child {
-        parent: parent.id.number,
-        worker: worker.to_owned(),
-        is_skipped: false,
-        lost_until: None,
-    });
+    run.child =
+        Some(Child { parent: parent.id.number, worker: worker.to_owned(), is_skipped: false, lost_until: None });
     run
 }
 
@@ -165,9 +148,9 @@ impl<V: View> ApplyContext<'_, V> {
         let absence = find_worker_absence(&*self.staged, &run)?.filter(|absence| absence.skips_child);
         let skip_reason = match (absence, obstacle) {
             (Some(absence), _) => Some(absence.reason),
-            (None, Some(other)) => Some(format!(
-                "run {other} has not ended on this worker, and the overlap policy is skip"
-            )),
+            (None, Some(other)) => {
+                Some(format!("run {other} has not ended on this worker, and the overlap policy is skip"))
+            }
             (None, None) => None,
         };
         if let Some(reason) = skip_reason {
@@ -236,10 +219,7 @@ impl<V: View> ApplyContext<'_, V> {
             }
             let mut new = old.clone();
             new.queue.clone_from(&status.queue);
-            new.policy
-                .placement
-                .require
-                .clone_from(&status.policy.run.placement.require);
+            new.policy.placement.require.clone_from(&status.policy.run.placement.require);
             new.state = self.state_for_worker_presence(status, &new)?;
             self.set_run(id, Some(&old), Some(&new))?;
         }
@@ -335,13 +315,7 @@ impl<V: View> ApplyContext<'_, V> {
         for id in self.unfinished_children(parent)? {
             let child = self.listed_run(id)?;
             if child.state.current_attempt_and_session().is_none() && !matches!(child.state, RunState::Lost { .. }) {
-                self.end_child(
-                    status,
-                    Some(&child),
-                    child.clone(),
-                    RunState::Terminated,
-                    reason.to_owned(),
-                )?;
+                self.end_child(status, Some(&child), child.clone(), RunState::Terminated, reason.to_owned())?;
             }
         }
         self.settle_parent(status, parent.id)
@@ -349,9 +323,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Settles the parent of a child that has ended or is LOST.
     pub(super) fn settle_parent_of(&mut self, status: &mut TaskStatus, child: &Run) -> Result<(), StorageFault> {
-        child
-            .parent()
-            .map_or(Ok(()), |parent| self.settle_parent(status, parent))
+        child.parent().map_or(Ok(()), |parent| self.settle_parent(status, parent))
     }
 
     /// Ends a parent whose children have all ended, or applies the policy `stop_after`.
@@ -362,9 +334,7 @@ impl<V: View> ApplyContext<'_, V> {
         };
         let mut new = old.clone();
         if children.have_ended() {
-            new.ran_ms = old
-                .started_at
-                .and_then(|at| u64::try_from(self.now().millis_since(at)).ok());
+            new.ran_ms = old.started_at.and_then(|at| u64::try_from(self.now().millis_since(at)).ok());
             let (state, reason) = match old.stopping {
                 Some(end) if children.outcome() != RunState::Finished => {
                     (end, format!("{}; {}", old.reason, children.summary()))
@@ -382,22 +352,13 @@ impl<V: View> ApplyContext<'_, V> {
         new.children = Some(children);
         self.set_run(id, Some(&old), Some(&new))?;
         let workers = if failures == 1 { "worker" } else { "workers" };
-        self.cancel_waiting_children(
-            status,
-            &new,
-            &format!("cancelled after failures on {failures} {workers}"),
-        )
+        self.cancel_waiting_children(status, &new, &format!("cancelled after failures on {failures} {workers}"))
     }
 
     /// Updates the counts of the parent after a change of a child.
     pub(super) fn update_child_counts(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let is_counted = |run: &Run| Children::default().count_mut(run).is_some();
-        let Some(id) = old
-            .into_iter()
-            .chain(new)
-            .find(|run| is_counted(run))
-            .and_then(Run::parent)
-        else {
+        let Some(id) = old.into_iter().chain(new).find(|run| is_counted(run)).and_then(Run::parent) else {
             return Ok(());
         };
         let mut parent = self.listed_run(id)?;
@@ -417,13 +378,9 @@ impl<V: View> ApplyContext<'_, V> {
     /// Deletes the children of an ended parent. They have no index entries.
     pub(super) fn delete_children(&mut self, parent: &Run) {
         let Some(children) = parent.children else { return };
-        let (key, numbers) = (
-            |number| Key::Run(RunId::new(parent.id.task, number)),
-            children.numbers(),
-        );
+        let (key, numbers) = (|number| Key::Run(RunId::new(parent.id.task, number)), children.numbers());
         if children.total > CHILDREN_DELETED_SINGLY_MAX {
-            self.staged
-                .delete_range(Table::Runs, key(numbers.start).encode(), key(numbers.end).encode());
+            self.staged.delete_range(Table::Runs, key(numbers.start).encode(), key(numbers.end).encode());
         } else {
             numbers.for_each(|number| self.delete(&key(number)));
         }
@@ -435,10 +392,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn unfinished_children(&self, parent: &Run) -> Result<Vec<RunId>, StorageFault> {
-        self.scan_run_ids(Key::unfinished_children_range(
-            parent.id.task,
-            parent.children.unwrap_or_default().numbers(),
-        ))
+        self.scan_run_ids(Key::unfinished_children_range(parent.id.task, parent.children.unwrap_or_default().numbers()))
     }
 
     /// Returns the other children of the same task and worker that have not ended and are not LOST.
@@ -450,9 +404,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     pub(super) fn scan_run_ids(&self, (from, to): (Vec<u8>, Vec<u8>)) -> Result<Vec<RunId>, StorageFault> {
-        let keys = self
-            .staged
-            .scan(Table::Running, &from, &to, limits::UNFINISHED_CHILDREN_MAX)?;
+        let keys = self.staged.scan(Table::Running, &from, &to, limits::UNFINISHED_CHILDREN_MAX)?;
         let ids: Option<Vec<RunId>> = keys.iter().map(|(key, _)| decode_run(key)).collect();
         ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a child".into()))
     }

@@ -30,10 +30,6 @@ pub(super) fn reset<V: View>(
     ctx.meta.minute_began = begins;
     // The leader computes all next run times again.
     ctx.meta.zone_data.clear();
-    ctx.meta.clock_reset = Some(ClockReset {
-        from,
-        to,
-        principal: principal.to_owned(),
-    });
+    ctx.meta.clock_reset = Some(ClockReset { from, to, principal: principal.to_owned() });
     Ok(Reply::Done)
 }

@@ -60,13 +60,7 @@ pub(super) fn complete<V: View>(
         Verdict::GiveUp { reason } => {
             end_attempt(&mut new, token, AttemptEnd::Failure);
             if !end_if_stopping(ctx, &mut status, &old, &new)? {
-                ctx.end_run(
-                    &mut status,
-                    &old,
-                    new,
-                    RunState::Failed,
-                    truncate_reason(reason).to_owned(),
-                )?;
+                ctx.end_run(&mut status, &old, new, RunState::Failed, truncate_reason(reason).to_owned())?;
             }
         }
         Verdict::Snooze { delay_ms, reason } => {
@@ -124,9 +118,7 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
 fn is_current_attempt(run: &Run, token: AttemptToken) -> bool {
     match run.state {
         RunState::Lost { token: lost, .. } => lost == token,
-        state => state
-            .current_attempt_and_session()
-            .is_some_and(|(held, _)| held == token),
+        state => state.current_attempt_and_session().is_some_and(|(held, _)| held == token),
     }
 }
 
@@ -163,11 +155,7 @@ fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Resul
     if given && session.namespaces.allows(&run.namespace) {
         return Ok(());
     }
-    Err(Rejection::NotYours {
-        run: run.id,
-        token,
-        worker: session.worker.clone(),
-    })
+    Err(Rejection::NotYours { run: run.id, token, worker: session.worker.clone() })
 }
 
 /// Records a report with an outdated token once; repeated reports are only acknowledged. The caller writes `status`.
@@ -205,10 +193,7 @@ fn record_stale_report<V: View>(
 /// Whether the record of the run contains the reported end of an attempt.
 pub(super) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| {
-        !matches!(
-            attempt.ended,
-            None | Some(AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Resolved)
-        )
+        !matches!(attempt.ended, None | Some(AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Resolved))
     })
 }
 
@@ -262,9 +247,7 @@ fn snooze<V: View>(
     let now = ctx.now();
     let since = *new.snoozed_since.get_or_insert(now);
     let most = status.policy.tries.snooze_ms_max;
-    let total = u64::try_from(now.millis_since(since))
-        .unwrap_or(0)
-        .saturating_add(delay);
+    let total = u64::try_from(now.millis_since(since)).unwrap_or(0).saturating_add(delay);
     if old.stopping.is_none() && (total > most || new.snoozes > limits::SNOOZES_MAX) {
         let reason = format!(
             "snoozed too often: {} times over {}, the limits are {} times and {}: {reason}",
@@ -425,11 +408,7 @@ fn handle_unknown_outcome<V: View>(
     if new.losses >= limits::WORKER_LOSSES_MAX && old.stopping.is_none() {
         return ctx.end_run(status, old, new, RunState::Failed, "worker_lost".to_owned());
     }
-    let reason = format!(
-        "worker lost ({} of {}): {reason}",
-        new.losses,
-        limits::WORKER_LOSSES_MAX
-    );
+    let reason = format!("worker lost ({} of {}): {reason}", new.losses, limits::WORKER_LOSSES_MAX);
     requeue(ctx, status, old, new, 0, reason)
 }
 
@@ -461,10 +440,7 @@ fn mark_run_lost<V: View>(
     status.remove_live_run(new.id.number);
     ctx.release_next_deferred_run(status, new.id.task)?;
     if status.lost.len() > limits::LOST_RUNS_MAX {
-        let oldest = RunId {
-            number: status.lost[0],
-            ..new.id
-        };
+        let oldest = RunId { number: status.lost[0], ..new.id };
         if let Some(run) = ctx.find_run(oldest)? {
             let reason = "lost, and no result was reported".to_owned();
             ctx.end_run(status, &run, run.clone(), RunState::Failed, reason)?;

@@ -85,10 +85,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
     pub(super) fn begin(staged: &'a mut StagedView<V>, at: LogPosition, now: Timestamp) -> Result<Self, StorageFault> {
         let stored: SchedulerMetadata = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
         if stored.level > SUPPORTED_FEATURE_LEVEL_MAX {
-            return Err(StorageFault::Release {
-                used: stored.level,
-                known: SUPPORTED_FEATURE_LEVEL_MAX,
-            });
+            return Err(StorageFault::Release { used: stored.level, known: SUPPORTED_FEATURE_LEVEL_MAX });
         }
         staged.begin_entry();
         let mut meta = stored.clone();
@@ -127,10 +124,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
             self.put(&Key::Minute(began), Kind::Minute, &totals);
         }
         let (from, to) = Key::minutes_range(Timestamp::MIN, oldest);
-        for (key, _) in self
-            .staged
-            .scan(Table::Meta, &from, &to, limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX)?
-        {
+        for (key, _) in self.staged.scan(Table::Meta, &from, &to, limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX)? {
             self.staged.delete(Table::Meta, key);
         }
         Ok(())
@@ -143,8 +137,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
         if self.meta != self.stored || written != 0 {
             self.meta.update_history_hash(self.at.index, written);
             let key = Key::Meta;
-            self.staged
-                .put(key.table(), key.encode(), encode(Kind::Meta, &self.meta));
+            self.staged.put(key.table(), key.encode(), encode(Kind::Meta, &self.meta));
         }
         self.staged.savepoint();
     }
@@ -199,10 +192,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
 
     /// Returns a unique token: the index of this entry and the next position in it.
     pub(super) fn new_attempt_token(&mut self) -> AttemptToken {
-        let token = AttemptToken {
-            index: self.at.index,
-            position: self.next_position,
-        };
+        let token = AttemptToken { index: self.at.index, position: self.next_position };
         self.next_position += 1;
         token
     }
@@ -267,9 +257,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
 
     /// Returns a run. A run to which the caller has no access looks like one that does not exist.
     pub(super) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
-        let visible = self
-            .find_run(id)?
-            .filter(|run| self.caller.rights.reaches(&run.namespace));
+        let visible = self.find_run(id)?.filter(|run| self.caller.rights.reaches(&run.namespace));
         visible.ok_or_else(|| Rejection::not_found(format!("run {id}")).into())
     }
 
@@ -279,16 +267,12 @@ impl<'a, V: View> ApplyContext<'a, V> {
             LedgerLineContent::Missed { count, .. } => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
                 self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
-                status
-                    .recent
-                    .record_occurrences_without_run(OccurrenceOutcome::Missed, *count);
+                status.recent.record_occurrences_without_run(OccurrenceOutcome::Missed, *count);
             }
             LedgerLineContent::Skipped { .. } => {
                 self.meta.skipped += 1;
                 self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
-                status
-                    .recent
-                    .record_occurrences_without_run(OccurrenceOutcome::Skipped, 1);
+                status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, 1);
             }
             // `record_closed` counts closed occurrences, because only it knows how many are new.
             LedgerLineContent::DrainFailed { .. }
@@ -296,10 +280,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
             | LedgerLineContent::StaleReport { .. }
             | LedgerLineContent::Resolved { .. } => {}
         }
-        let missed = matches!(
-            fact,
-            LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. }
-        );
+        let missed = matches!(fact, LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. });
         if missed {
             let line = status.ledger_lines;
             self.emit_effect(LeaderHint::OccurrencesMissed { task, line });
@@ -331,10 +312,6 @@ pub(super) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
 pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
     match status.generation {
         actual if actual == expected => Ok(()),
-        actual => Err(Rejection::Conflict {
-            task: id,
-            expected,
-            actual,
-        }),
+        actual => Err(Rejection::Conflict { task: id, expected, actual }),
     }
 }

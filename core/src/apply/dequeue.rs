@@ -19,19 +19,11 @@ pub(super) fn dequeue<V: View>(
     reject_if_task_terminated(id, &status)?;
     if ctx.is_spooling() {
         if status.is_unfinished_unique() {
-            let marked = TaskStatus {
-                spooled_dequeue: Some(ctx.meta.spool_tail),
-                ..status.clone()
-            };
+            let marked = TaskStatus { spooled_dequeue: Some(ctx.meta.spool_tail), ..status.clone() };
             ctx.set_status(id, Some(&status), Some(&marked))?;
         }
         ctx.spool(principal, SpoolAction::Dequeue { task: id, kill });
-        return Ok(dequeue_reply(
-            id,
-            ctx.task(id)?.spec.name,
-            &status,
-            ctx.dependent_names(id)?,
-        ));
+        return Ok(dequeue_reply(id, ctx.task(id)?.spec.name, &status, ctx.dependent_names(id)?));
     }
     dequeue_now(ctx, id, kill)
 }

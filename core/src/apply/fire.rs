@@ -33,12 +33,7 @@ pub(super) fn fire_due_tasks<V: View>(
             Err(fault) => return Err(fault),
         }
     }
-    Ok(Reply::Fired {
-        runs,
-        refused,
-        missed: ctx.meta.missed.saturating_sub(missed_before),
-        closed,
-    })
+    Ok(Reply::Fired { runs, refused, missed: ctx.meta.missed.saturating_sub(missed_before), closed })
 }
 
 pub(super) fn update_backlog_period<V: View>(ctx: &mut ApplyContext<'_, V>, has_more: bool) -> Reply {
@@ -68,10 +63,7 @@ fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMeta
         .max();
     let ordered = item.runs.is_sorted_by(|a, b| a < b)
         && item.runs.iter().all(|at| *at >= item.cursor && *at <= now)
-        && item
-            .missed
-            .as_ref()
-            .is_none_or(|m| m.first >= item.cursor && m.last <= now && m.first <= m.last)
+        && item.missed.as_ref().is_none_or(|m| m.first >= item.cursor && m.last <= now && m.first <= m.last)
         && item.closed.as_ref().is_none_or(|c| {
             let alone = item.runs.is_empty() && item.missed.is_none() && !status.bounds.calendars.is_empty();
             alone && c.first >= item.cursor && c.last <= now && c.first <= c.last
@@ -126,17 +118,9 @@ fn fire_task<V: View>(
         status.last_scheduled = Some(*at);
         let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
         let outage = *at < leader_since && !late;
-        let origin = if late && status.kind == ScheduleKind::Periodic {
-            RunOrigin::CatchUp
-        } else {
-            RunOrigin::Scheduled
-        };
-        let mut new = NewRun {
-            origin,
-            scheduled_at: *at,
-            params: Vec::new(),
-            inputs: Vec::new(),
-        };
+        let origin =
+            if late && status.kind == ScheduleKind::Periodic { RunOrigin::CatchUp } else { RunOrigin::Scheduled };
+        let mut new = NewRun { origin, scheduled_at: *at, params: Vec::new(), inputs: Vec::new() };
         if let Some(followed) = followed.take() {
             new.follow(followed);
         }

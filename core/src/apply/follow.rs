@@ -33,9 +33,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Returns the input that a task gives to others. Only a finished run has a result: that of any other is meant for its next attempt.
     pub(super) fn input_from(&self, task: TaskId, run: Option<&Run>) -> Result<(String, Vec<u8>), StorageFault> {
-        let result = run
-            .filter(|run| run.state == RunState::Finished)
-            .map(|run| run.result.clone());
+        let result = run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
         Ok((self.name_or_id(task)?, result.unwrap_or_default()))
     }
 
@@ -61,10 +59,7 @@ impl<V: View> ApplyContext<'_, V> {
         if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume) {
             self.record_skipped(id, status, at, "paused".to_owned());
         } else if status.to_follow.end - status.to_follow.start >= most {
-            let reason = format!(
-                "run {} is not followed: {most} others still wait, which is the maximum",
-                run.id
-            );
+            let reason = format!("run {} is not followed: {most} others still wait, which is the maximum", run.id);
             self.record_not_followed(id, status, (at, at), 1, reason)?;
         } else {
             self.push_run_to_follow(id, status, &followed);
@@ -82,9 +77,7 @@ impl<V: View> ApplyContext<'_, V> {
         status: &mut TaskStatus,
         input: &(String, Vec<u8>),
     ) -> Result<(), StorageFault> {
-        let mut inputs = self
-            .take_run_to_follow(id, status)?
-            .map_or_else(Vec::new, |kept| kept.inputs);
+        let mut inputs = self.take_run_to_follow(id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
         inputs.push(input.clone());
         let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
         let most = limits::INPUTS_BYTES_MAX;
@@ -93,12 +86,7 @@ impl<V: View> ApplyContext<'_, V> {
             status.fail_reason.get_or_insert(reason);
             return Ok(());
         }
-        let collected = FollowedRun {
-            origin: None,
-            ended_at: self.now(),
-            params: Vec::new(),
-            inputs,
-        };
+        let collected = FollowedRun { origin: None, ended_at: self.now(), params: Vec::new(), inputs };
         self.push_run_to_follow(id, status, &collected);
         Ok(())
     }
@@ -180,22 +168,8 @@ impl<V: View> ApplyContext<'_, V> {
         reason: String,
     ) -> Result<(), StorageFault> {
         status.recent.missed_at = Some(self.now());
-        self.report_missed(
-            id,
-            status,
-            &MissedRange {
-                first,
-                last,
-                count,
-                reason: reason.clone(),
-            },
-        )?;
-        let fact = LedgerLineContent::Missed {
-            first,
-            last,
-            count,
-            reason,
-        };
+        self.report_missed(id, status, &MissedRange { first, last, count, reason: reason.clone() })?;
+        let fact = LedgerLineContent::Missed { first, last, count, reason };
         self.append_ledger_line(id, status, fact);
         Ok(())
     }

@@ -50,9 +50,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(false);
         }
         let ((from, to), demands) = (Key::sessions_range(), WorkerRequirements::from_run(run));
-        let sessions = self
-            .staged
-            .scan(Table::Sessions, &from, &to, limits::GROUP_WORKER_SEARCH_MAX)?;
+        let sessions = self.staged.scan(Table::Sessions, &from, &to, limits::GROUP_WORKER_SEARCH_MAX)?;
         for (key, value) in &sessions {
             let session: Session = decode_record(Table::Sessions, key, Kind::Session, value)?;
             if !session.closing && demands.allows_session(&session) && !is_drained(self, &session.worker)? {
@@ -84,9 +82,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, StorageFault> {
-        Ok(self
-            .get(&Key::Group(namespace, group), Kind::GroupCapacity)?
-            .unwrap_or_default())
+        Ok(self.get(&Key::Group(namespace, group), Kind::GroupCapacity)?.unwrap_or_default())
     }
 
     /// Updates the group's counters after a change of a run, and gives freed capacity to blocked runs.
@@ -145,14 +141,7 @@ impl<V: View> ApplyContext<'_, V> {
         if old.rate_timer == rate_timer {
             return Ok(());
         }
-        self.set_run(
-            old.id,
-            Some(old),
-            Some(&Run {
-                rate_timer,
-                ..old.clone()
-            }),
-        )
+        self.set_run(old.id, Some(old), Some(&Run { rate_timer, ..old.clone() }))
     }
 
     /// Makes blocked runs ready, in order, while the capacity and the rate of the group allow it.

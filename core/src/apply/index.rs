@@ -41,15 +41,8 @@ pub(crate) fn task_expiry_key(id: TaskId, status: &TaskStatus) -> Option<Key<'st
 
 /// Returns the entry of a task among the failed jobs of its queue.
 pub(crate) fn failed_job_key(id: TaskId, status: &TaskStatus) -> Option<Key<'_>> {
-    status
-        .queue_counter()
-        .filter(|(_, column)| *column == QueueColumn::Failed)?;
-    Some(Key::FailedJob(
-        &status.namespace,
-        status.job_queue()?,
-        status.ended_at?,
-        id,
-    ))
+    status.queue_counter().filter(|(_, column)| *column == QueueColumn::Failed)?;
+    Some(Key::FailedJob(&status.namespace, status.job_queue()?, status.ended_at?, id))
 }
 
 /// Returns the times by which a task is sorted in the lists of [`TaskList::ALL`]; `None` for those that it is not in.
@@ -58,10 +51,7 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
     let paused_since = status.pause.as_ref().map(|pause| pause.since);
     TaskList::ALL.map(|list| match list {
         TaskList::Failing => status.failing_since(),
-        TaskList::Missed => status
-            .recent
-            .missed_at
-            .filter(|_| status.state != TaskState::Terminated),
+        TaskList::Missed => status.recent.missed_at.filter(|_| status.state != TaskState::Terminated),
         TaskList::Paused => paused_since.filter(|_| !status.state.is_ended()),
         TaskList::Failed => ended_as(TaskState::Failed),
         TaskList::Terminated => ended_as(TaskState::Terminated),
@@ -73,18 +63,11 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     // A backfill has the oldest times, so it would otherwise hold up all regular runs until its end.
-    let priority = if run.origin.yields() {
-        YIELDING_PRIORITY
-    } else {
-        policy.priority
-    };
+    let priority = if run.origin.yields() { YIELDING_PRIORITY } else { policy.priority };
     let list = match run.state {
-        RunState::Ready => Some(Key::Ready(ReadyPosition {
-            class: run.worker_requirements_key(),
-            priority,
-            due: at,
-            run: run.id,
-        })),
+        RunState::Ready => {
+            Some(Key::Ready(ReadyPosition { class: run.worker_requirements_key(), priority, due: at, run: run.id }))
+        }
         RunState::Blocked => {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, priority, at, run.id))
@@ -124,32 +107,19 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
 
 /// Returns the entries of a run in the index of unmet needs.
 pub(crate) fn need_keys(run: &Run) -> Vec<Key<'static>> {
-    let unmet = run
-        .needs
-        .iter()
-        .filter(|need| need.met_by.is_none() && !run.state.is_terminal());
-    unmet
-        .map(|need| Key::Need(need.task, need.at.unwrap_or(Timestamp::MIN), run.id))
-        .collect()
+    let unmet = run.needs.iter().filter(|need| need.met_by.is_none() && !run.state.is_terminal());
+    unmet.map(|need| Key::Need(need.task, need.at.unwrap_or(Timestamp::MIN), run.id)).collect()
 }
 
 /// Returns the entries of a task under the names of the tasks that it needs.
 pub(crate) fn needed_by_keys(id: TaskId, status: &TaskStatus) -> Vec<Key<'_>> {
-    let names = status
-        .policy
-        .needs
-        .iter()
-        .filter(|_| status.state != TaskState::Terminated);
+    let names = status.policy.needs.iter().filter(|_| status.state != TaskState::Terminated);
     names.map(|name| Key::NeededBy(&status.namespace, name, id)).collect()
 }
 
 /// Returns the index for an ended run.
 pub(crate) fn run_outcome(state: RunState) -> RunOutcome {
-    if state == RunState::Finished {
-        RunOutcome::Finished
-    } else {
-        RunOutcome::Failed
-    }
+    if state == RunState::Finished { RunOutcome::Finished } else { RunOutcome::Failed }
 }
 
 impl<V: View> ApplyContext<'_, V> {
@@ -176,10 +146,7 @@ impl<V: View> ApplyContext<'_, V> {
         self.move_key(&expiry(old), &expiry(new));
         let [failed_before, failed] = [old, new].map(|status| failed_job_key(id, status?));
         self.move_key(&failed_before, &failed);
-        self.move_queue_count(
-            old.and_then(TaskStatus::queue_counter),
-            new.and_then(TaskStatus::queue_counter),
-        );
+        self.move_queue_count(old.and_then(TaskStatus::queue_counter), new.and_then(TaskStatus::queue_counter));
         let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);
         match (new, over) {
             (_, Some(status)) => {
@@ -233,14 +200,8 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn move_keys(&mut self, before: &[Key<'_>], after: &[Key<'_>]) {
-        before
-            .iter()
-            .filter(|key| !after.contains(key))
-            .for_each(|key| self.delete(key));
-        after
-            .iter()
-            .filter(|key| !before.contains(key))
-            .for_each(|key| self.put_index_key(key));
+        before.iter().filter(|key| !after.contains(key)).for_each(|key| self.delete(key));
+        after.iter().filter(|key| !before.contains(key)).for_each(|key| self.put_index_key(key));
     }
 
     /// Writes an index entry, and tells the duty that reads the index.
@@ -311,31 +272,16 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let before = old.map(run_index_keys).unwrap_or_default();
         let after = new.map(run_index_keys).unwrap_or_default();
-        for key in before
-            .iter()
-            .flatten()
-            .filter(|key| !after.iter().flatten().any(|new| new == *key))
-        {
+        for key in before.iter().flatten().filter(|key| !after.iter().flatten().any(|new| new == *key)) {
             self.delete(key);
         }
-        for key in after
-            .iter()
-            .flatten()
-            .filter(|key| !before.iter().flatten().any(|old| old == *key))
-        {
+        for key in after.iter().flatten().filter(|key| !before.iter().flatten().any(|old| old == *key)) {
             self.put_index_key(key);
         }
-        self.move_keys(
-            &old.map(need_keys).unwrap_or_default(),
-            &new.map(need_keys).unwrap_or_default(),
-        );
+        self.move_keys(&old.map(need_keys).unwrap_or_default(), &new.map(need_keys).unwrap_or_default());
         let holder = |run: Option<&Run>| run?.state.current_attempt_and_session();
         if let Some((token, session)) = holder(old).filter(|_| holder(old) != holder(new)) {
-            self.emit_effect(LeaderHint::AttemptEnded {
-                run: id,
-                token,
-                session,
-            });
+            self.emit_effect(LeaderHint::AttemptEnded { run: id, token, session });
         }
         match new {
             Some(run) => self.put(&Key::Run(id), Kind::Run, run),

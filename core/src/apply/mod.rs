@@ -73,14 +73,8 @@ pub fn apply_entry<V: View>(
     entry: &Entry,
 ) -> Result<Vec<Outcome>, StorageFault> {
     if entry.term != at.term {
-        let reject = Rejection::WrongTerm {
-            proposed: entry.term,
-            committed: at.term,
-        };
-        let refused = Outcome {
-            reply: Err(reject),
-            effects: Vec::new(),
-        };
+        let reject = Rejection::WrongTerm { proposed: entry.term, committed: at.term };
+        let refused = Outcome { reply: Err(reject), effects: Vec::new() };
         return Ok(vec![refused; entry.items.len()]);
     }
     let mut ctx = ApplyContext::begin(staged, at, entry.now)?;
@@ -118,16 +112,10 @@ impl MemTables {
 fn apply_item<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<Outcome, StorageFault> {
     let mark = ctx.savepoint();
     match authorize::authorize(ctx, item).and_then(|()| requests::apply_once(ctx, item, execute)) {
-        Ok(reply) => Ok(Outcome {
-            reply: Ok(reply),
-            effects: ctx.take_effects(),
-        }),
+        Ok(reply) => Ok(Outcome { reply: Ok(reply), effects: ctx.take_effects() }),
         Err(HandlerError::Reject(reject)) => {
             ctx.rollback(mark);
-            Ok(Outcome {
-                reply: Err(reject),
-                effects: Vec::new(),
-            })
+            Ok(Outcome { reply: Err(reject), effects: Vec::new() })
         }
         Err(HandlerError::Fault(fault)) => Err(fault),
     }
@@ -144,24 +132,17 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
     match &item.command {
         Command::Submit { spec, policy, first } => submit::submit(ctx, &by, (spec, policy), *first),
         Command::Dequeue { task, kill } => dequeue::dequeue(ctx, &by, task, *kill),
-        Command::Move {
-            task,
-            generation,
-            schedule,
-            next,
-            due,
-        } => move_task::move_task(ctx, task, *generation, schedule, (*next, due.as_ref())),
+        Command::Move { task, generation, schedule, next, due } => {
+            move_task::move_task(ctx, task, *generation, schedule, (*next, due.as_ref()))
+        }
         Command::Trigger { task, params } => trigger::trigger(ctx, item, task, params),
         Command::Retry { run } => retry::retry(ctx, *run),
         Command::Cancel { run } => cancel::cancel(ctx, *run),
         Command::CancelAll { task, only_backfills } => cancel::cancel_all(ctx, task, *only_backfills),
         Command::Pause { task, until, note } => pause::pause(ctx, task, *until, note),
-        Command::Resume {
-            task,
-            generation,
-            next,
-            paused,
-        } => pause::resume(ctx, task, *generation, *next, paused.as_ref()),
+        Command::Resume { task, generation, next, paused } => {
+            pause::resume(ctx, task, *generation, *next, paused.as_ref())
+        }
         Command::ClearSpool { upto } => spool::clear(ctx, *upto),
         Command::Shutdown { message } => switch::shutdown(ctx, message),
         Command::Start => switch::start_scheduler(ctx),
@@ -171,32 +152,16 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::Due { runs } => due::process_due_runs(ctx, runs),
         Command::Assign { items } => assign::assign(ctx, items),
         Command::AssignSubmitted { session } => assign::assign_run_of_submitted_task(ctx, *session),
-        Command::Grant {
-            run,
-            token,
-            session,
-            position,
-        } => assign::grant(ctx, *run, *token, *session, *position),
-        Command::Complete {
-            run,
-            token,
-            session,
-            position,
-            result,
-        } => complete::complete(ctx, &attempt_report(*run, *token, *session, *position), result),
-        Command::Nack {
-            run,
-            token,
-            session,
-            reason,
-        } => complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, None), reason, false),
-        Command::NotStarted {
-            run,
-            token,
-            session,
-            position,
-            reason,
-        } => complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, *position), reason, true),
+        Command::Grant { run, token, session, position } => assign::grant(ctx, *run, *token, *session, *position),
+        Command::Complete { run, token, session, position, result } => {
+            complete::complete(ctx, &attempt_report(*run, *token, *session, *position), result)
+        }
+        Command::Nack { run, token, session, reason } => {
+            complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, None), reason, false)
+        }
+        Command::NotStarted { run, token, session, position, reason } => {
+            complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, *position), reason, true)
+        }
         Command::Resolve { run, resolution } => resolve::resolve_lost_run(ctx, &by, *run, *resolution),
         Command::ResetClock { to } => clock::reset(ctx, &by, *to),
         Command::SetZoneData { version } => {
@@ -236,63 +201,30 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
             };
             session::open(ctx, session, openings, held)
         }
-        Command::SessionExpire {
-            session,
-            bound,
-            silent_ms,
-        } => session::expire(ctx, *session, *bound, *silent_ms),
+        Command::SessionExpire { session, bound, silent_ms } => session::expire(ctx, *session, *bound, *silent_ms),
         Command::SessionClose { session, bound, kept } => session::close(ctx, *session, *bound, kept),
         Command::DrainWorker { worker, note } => worker::drain(ctx, &by, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),
         Command::ForgetWorker { worker } => worker::forget(ctx, worker),
-        Command::Expand {
-            run,
-            generation,
-            workers,
-        } => children::expand(ctx, *run, *generation, workers),
-        Command::Release {
-            run,
-            generation,
-            time_before_jitter,
-            needed,
-        } => needs::release(ctx, *run, *generation, *time_before_jitter, needed),
-        Command::Backfill {
-            task,
-            generation,
-            times,
-            at_once,
-            repeat,
-        } => backfill::backfill(ctx, item, task, *generation, times, (*at_once, *repeat)),
-        Command::Update {
-            task,
-            generation,
-            spec,
-            policy,
-            next,
-            due,
-        } => update::update(ctx, task, *generation, (spec, policy), (*next, due.as_ref())),
+        Command::Expand { run, generation, workers } => children::expand(ctx, *run, *generation, workers),
+        Command::Release { run, generation, time_before_jitter, needed } => {
+            needs::release(ctx, *run, *generation, *time_before_jitter, needed)
+        }
+        Command::Backfill { task, generation, times, at_once, repeat } => {
+            backfill::backfill(ctx, item, task, *generation, times, (*at_once, *repeat))
+        }
+        Command::Update { task, generation, spec, policy, next, due } => {
+            update::update(ctx, task, *generation, (spec, policy), (*next, due.as_ref()))
+        }
         Command::Configure { set, unset } => configure::configure(ctx, set, unset),
-        Command::DeleteHistory {
-            task,
-            runs,
-            lines_before,
-        } => history::delete(ctx, task, runs, *lines_before),
-        Command::Retain {
-            expired,
-            oldest,
-            requests_until,
-        } => retain::apply_retention(ctx, expired, oldest, *requests_until),
-        Command::SetCalendar {
-            namespace,
-            name,
-            calendar,
-            generation,
-        } => calendar::set(ctx, (namespace, name), calendar, *generation),
-        Command::DeleteCalendar {
-            namespace,
-            name,
-            generation,
-        } => calendar::delete(ctx, namespace, name, *generation),
+        Command::DeleteHistory { task, runs, lines_before } => history::delete(ctx, task, runs, *lines_before),
+        Command::Retain { expired, oldest, requests_until } => {
+            retain::apply_retention(ctx, expired, oldest, *requests_until)
+        }
+        Command::SetCalendar { namespace, name, calendar, generation } => {
+            calendar::set(ctx, (namespace, name), calendar, *generation)
+        }
+        Command::DeleteCalendar { namespace, name, generation } => calendar::delete(ctx, namespace, name, *generation),
         Command::SearchedAgain { task, generation, next } => {
             search::store_search_result(ctx, *task, *generation, *next)
         }
@@ -302,20 +234,14 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
         Command::Problems { open, close, review } => problems::update(ctx, open, close, review),
         Command::DismissProblem(id) => problems::dismiss(ctx, id),
-        Command::SettleQueue {
-            namespace,
-            queue,
-            retry,
-            until,
-        } => queue::settle(ctx, (namespace, queue), *retry, *until),
+        Command::SettleQueue { namespace, queue, retry, until } => {
+            queue::settle(ctx, (namespace, queue), *retry, *until)
+        }
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
         Command::Restored { message, skipped_ids } => upgrade::mark_restored(ctx, message, *skipped_ids),
-        Command::SourceRead {
-            namespace,
-            name,
-            generation,
-            problem,
-        } => calendar::record_source_fetch_attempt(ctx, (namespace, name), *generation, problem.as_deref()),
+        Command::SourceRead { namespace, name, generation, problem } => {
+            calendar::record_source_fetch_attempt(ctx, (namespace, name), *generation, problem.as_deref())
+        }
     }
 }
 
@@ -325,12 +251,7 @@ fn attempt_report(
     session: SessionId,
     position: Option<JournalPosition>,
 ) -> complete::AttemptReport {
-    complete::AttemptReport {
-        run,
-        token,
-        session,
-        position,
-    }
+    complete::AttemptReport { run, token, session, position }
 }
 
 #[cfg(test)]

@@ -50,11 +50,7 @@ pub(super) fn record_due_occurrences<V: View>(
     };
     let count = range.count.saturating_sub(status.occurrences.saturating_sub(*handled));
     if count > 0 && first <= range.last {
-        let left = MissedRange {
-            first,
-            count,
-            ..range.clone()
-        };
+        let left = MissedRange { first, count, ..range.clone() };
         ctx.record_missed_occurrences(id, status, &left)?;
     }
     Ok(())

@@ -27,11 +27,7 @@ pub(super) fn release<V: View>(
 ) -> Result<Reply, HandlerError> {
     ctx.require_entry_capacity()?;
     let (old, old_status) = (ctx.run(id)?, ctx.status(id.task)?);
-    let is_planned_for_run = old
-        .needs
-        .iter()
-        .map(|need| need.task)
-        .eq(needed.iter().map(|item| item.task));
+    let is_planned_for_run = old.needs.iter().map(|need| need.task).eq(needed.iter().map(|item| item.task));
     if old.state.is_terminal() || !old.has_unmet_needs() || !is_planned_for_run {
         return Err(wrong_run_state(&old, "it does not wait for these tasks").into());
     }
@@ -45,9 +41,7 @@ pub(super) fn release<V: View>(
         need.at = item.at;
     }
     let states = read_need_states(&*ctx.staged, &run, &old_status)?;
-    let hopeless = states
-        .iter()
-        .find(|state| state.status.is_none() || state.need.at.is_none());
+    let hopeless = states.iter().find(|state| state.status.is_none() || state.need.at.is_none());
     let mut failure = hopeless.map(|state| format!("it needs {}", state.describe()));
     if failure.is_none() && states.iter().all(NeedState::is_met) {
         failure = copy_inputs(&mut run, states).err();
@@ -94,47 +88,28 @@ impl<V: View> ApplyContext<'_, V> {
             && let Some(by) = needing_tasks(&*self.staged, namespace, name)?.first()
         {
             let field = if recurs { "name" } else { "schedule" };
-            return refuse(
-                field,
-                format!("task {by} needs this task, so it must recur and have a name"),
-            );
+            return refuse(field, format!("task {by} needs this task, so it must recur and have a name"));
         }
         // The name of a dequeued task can still be needed.
         if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
             && let Some(by) = needing_tasks(&*self.staged, namespace, name)?.first()
         {
-            return refuse(
-                "name",
-                format!("task {by} needs a task with this name, which must therefore recur"),
-            );
+            return refuse("name", format!("task {by} needs a task with this name, which must therefore recur"));
         }
         if !recurs && !policy.needs.is_empty() {
-            return refuse(
-                FIELD,
-                "goes with a schedule that recurs: every, cron or rrule".to_owned(),
-            );
+            return refuse(FIELD, "goes with a schedule that recurs: every, cron or rrule".to_owned());
         }
-        for name in policy
-            .needs
-            .iter()
-            .filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name)))
-        {
+        for name in policy.needs.iter().filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name))) {
             let Some((_, needed)) = self.find_named(namespace, name)? else {
                 let (field, namespace, name) = (FIELD.to_owned(), namespace.clone(), name.clone());
                 return Err(Rejection::UnknownParent { field, namespace, name }.into());
             };
             if needed.kind != ScheduleKind::Periodic {
-                return refuse(
-                    FIELD,
-                    format!("task {name} does not recur; expected one with every, cron or rrule"),
-                );
+                return refuse(FIELD, format!("task {name} does not recur; expected one with every, cron or rrule"));
             }
             let most = limits::DEPENDENTS_MAX as usize;
             if needing_tasks(&*self.staged, namespace, name)?.len() >= most {
-                return refuse(
-                    FIELD,
-                    format!("{most} tasks need task {name} already, which is the maximum"),
-                );
+                return refuse(FIELD, format!("{most} tasks need task {name} already, which is the maximum"));
             }
         }
         // A new task can close a cycle too, under the name of a dequeued one.
@@ -142,10 +117,7 @@ impl<V: View> ApplyContext<'_, V> {
         while let Some(name) = open.pop() {
             let found = self.find_named(namespace, &name)?;
             if spec.name.as_ref() == Some(&name) || found.as_ref().is_some_and(|(needed, _)| *needed == id) {
-                return refuse(
-                    FIELD,
-                    format!("task {name} would need itself, directly or through others"),
-                );
+                return refuse(FIELD, format!("task {name} would need itself, directly or through others"));
             }
             open.extend(
                 found
@@ -156,10 +128,7 @@ impl<V: View> ApplyContext<'_, V> {
             if seen.len() > limits::CYCLE_SEARCH_MAX {
                 return refuse(
                     FIELD,
-                    format!(
-                        "leads to more than {} tasks, too many to check for a cycle",
-                        limits::CYCLE_SEARCH_MAX
-                    ),
+                    format!("leads to more than {} tasks, too many to check for a cycle", limits::CYCLE_SEARCH_MAX),
                 );
             }
         }
@@ -176,19 +145,10 @@ impl<V: View> ApplyContext<'_, V> {
     /// Returns the needs of a run that begins to wait.
     pub(super) fn new_needs(&mut self, status: &TaskStatus, origin: &RunOrigin) -> Result<Vec<Need>, StorageFault> {
         let mut needs = Vec::new();
-        for name in status
-            .policy
-            .needs
-            .iter()
-            .filter(|_| !matches!(origin, RunOrigin::Manual(_)))
-        {
+        for name in status.policy.needs.iter().filter(|_| !matches!(origin, RunOrigin::Manual(_))) {
             let found = self.find_named(&status.namespace, name)?;
             let task = found.as_ref().map_or(TaskId(0), |(id, _)| *id);
-            needs.push(Need {
-                task,
-                at: None,
-                met_by: None,
-            });
+            needs.push(Need { task, at: None, met_by: None });
             if let Some((_, mut needed)) = found.filter(|(_, needed)| !needed.is_needed) {
                 // No index depends on it.
                 needed.is_needed = true;
@@ -230,11 +190,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Returns the runs of a task that have unmet needs. Deferred ones come first: the end of a live one would change them.
     fn read_waiting_runs(&self, task: TaskId, status: &TaskStatus) -> Result<Vec<RunId>, StorageFault> {
         let runs = self.read_runs(task, &[&status.deferred[..], &status.live].concat())?;
-        Ok(runs
-            .iter()
-            .filter(|run| run.has_unmet_needs())
-            .map(|run| run.id)
-            .collect())
+        Ok(runs.iter().filter(|run| run.has_unmet_needs()).map(|run| run.id).collect())
     }
 
     /// Whether a run has waited for its needs as long as it may.
@@ -249,13 +205,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Fails a run whose needs were not met in time.
     pub(super) fn end_wait_for_needs(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         let unmet = describe_unmet(&read_need_states(&*self.staged, run, status)?);
-        self.end_run(
-            status,
-            run,
-            run.clone(),
-            RunState::Failed,
-            format!("waited in vain for {unmet}"),
-        )
+        self.end_run(status, run, run.clone(), RunState::Failed, format!("waited in vain for {unmet}"))
     }
 
     /// Ends the waits that are over, before the occurrences `times` are judged for overlap. Catch-up runs end no waits.
@@ -304,12 +254,7 @@ impl<V: View> ApplyContext<'_, V> {
             let mut status = old.clone();
             // An update that was derived from the old definition must not bring the old name back.
             status.generation += 1;
-            status
-                .policy
-                .needs
-                .iter_mut()
-                .filter(|name| *name == from)
-                .for_each(|name| name.clone_from(to));
+            status.policy.needs.iter_mut().filter(|name| *name == from).for_each(|name| name.clone_from(to));
             task.spec.policy.set("needs", &status.policy.needs.join(","))?;
             self.put(&Key::Task(id), Kind::Task, &task);
             self.set_status(id, Some(&old), Some(&status))?;
@@ -319,10 +264,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Whether retention must keep a run, because a run that waits needs it, or is not paired yet and may need it.
     pub(super) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
-        for at in [Timestamp::MIN, run.scheduled_at]
-            .into_iter()
-            .filter(|_| status.is_needed)
-        {
+        for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
             let (from, to) = Key::needs_range(Some(run.id.task), Some(at));
             if !self.staged.scan(Table::Groups, &from, &to, 1)?.is_empty() {
                 return Ok(true);

@@ -39,12 +39,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(());
         }
         if first < last {
-            let range = Span {
-                first,
-                last,
-                count,
-                outcome,
-            };
+            let range = Span { first, last, count, outcome };
             return self.add_outcome_record(task, status, &Key::Outcomes(task, true, last), &[range]);
         }
         match outcome_at(&*self.staged, task, first)? {
@@ -60,12 +55,7 @@ impl<V: View> ApplyContext<'_, V> {
         at: Timestamp,
         outcome: OccurrenceOutcome,
     ) -> Result<(), StorageFault> {
-        let mut spans = vec![Span {
-            first: at,
-            last: at,
-            count: 1,
-            outcome,
-        }];
+        let mut spans = vec![Span { first: at, last: at, count: 1, outcome }];
         let Some((until, record)) = find_record(&*self.staged, task, false, at)? else {
             return self.add_outcome_record(task, status, &Key::Outcomes(task, false, Timestamp::MAX), &spans);
         };

@@ -38,10 +38,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// run of a backfill also while it is delayed.
     fn has_obstacle(&self, task: TaskId, status: &TaskStatus, except: Option<u64>) -> Result<bool, StorageFault> {
         let state = |number| self.listed_run(RunId::new(task, number)).map(|run| run.state);
-        for number in status
-            .regular_runs(&status.live)
-            .filter(|number| Some(*number) != except)
-        {
+        for number in status.regular_runs(&status.live).filter(|number| Some(*number) != except) {
             if status.policy.needs.is_empty() || !matches!(state(number)?, RunState::Needing { .. }) {
                 return Ok(true);
             }
@@ -49,10 +46,7 @@ impl<V: View> ApplyContext<'_, V> {
         let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
             return Ok(false);
         };
-        Ok(!matches!(
-            state(turn)?,
-            RunState::Delayed { .. } | RunState::Needing { .. }
-        ))
+        Ok(!matches!(state(turn)?, RunState::Delayed { .. } | RunState::Needing { .. }))
     }
 
     /// Whether a catch-up run must wait although runs may overlap: for another one, or for the run of a backfill that is under way.
@@ -132,10 +126,8 @@ impl<V: View> ApplyContext<'_, V> {
         for number in status.live.clone().into_iter().rev() {
             let old = self.listed_run(RunId::new(task, number))?;
             let mut new = old.clone();
-            let is_due = matches!(
-                old.state,
-                RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Successor
-            );
+            let is_due =
+                matches!(old.state, RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Successor);
             if is_due && self.defer_if_overlapping(status, &mut new)? {
                 self.set_run(old.id, Some(&old), Some(&new))?;
             }
@@ -159,9 +151,7 @@ impl<V: View> ApplyContext<'_, V> {
         if status.policy.task_overlap() != OverlapPolicy::Replace {
             return Ok(());
         }
-        let regular = status
-            .regular_runs(&status.deferred)
-            .chain(status.regular_runs(&status.live));
+        let regular = status.regular_runs(&status.deferred).chain(status.regular_runs(&status.live));
         for number in regular.filter(|number| *number != new.number).collect::<Vec<_>>() {
             let run = self.listed_run(RunId::new(new.task, number))?;
             self.stop_run(status, &run, RunState::Terminated, reason)?;

@@ -29,11 +29,7 @@ pub(super) fn pause<V: View>(
     }
     let mut status = old.clone();
     let since = old.pause.as_ref().map_or(now, |pause| pause.since);
-    status.pause = Some(Pause {
-        note: note.to_owned(),
-        until,
-        since,
-    });
+    status.pause = Some(Pause { note: note.to_owned(), until, since });
     status.generation += 1;
     pause_or_resume_runs(ctx, id, &status)?;
     ctx.set_status(id, Some(&old), Some(&status))?;

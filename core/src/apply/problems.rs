@@ -36,11 +36,7 @@ pub(super) fn update<V: View>(
     for (id, report) in open.iter().take(ITEMS_PER_COMMAND_MAX) {
         let (from, to) = Key::problems_range(id.kind as u8, Some(&id.namespace));
         let is_full = ctx.meta.problems[id.kind as usize] >= PROPOSED_PROBLEMS_MAX as u64
-            && ctx
-                .staged
-                .scan(Table::Notices, &from, &to, PROPOSED_PROBLEMS_MAX)?
-                .len()
-                == PROPOSED_PROBLEMS_MAX;
+            && ctx.staged.scan(Table::Notices, &from, &to, PROPOSED_PROBLEMS_MAX)?.len() == PROPOSED_PROBLEMS_MAX;
         if !is_full || Problem::read(&*ctx.staged, id)?.is_some() {
             ctx.open_problem(id.clone(), |_| report.clone())?;
         }
@@ -60,11 +56,9 @@ pub(super) fn update<V: View>(
 pub(super) fn dismiss<V: View>(ctx: &mut ApplyContext<'_, V>, id: &ProblemId) -> Result<Reply, HandlerError> {
     ctx.caller.check_call(Call::DismissProblem, Some(&id.namespace))?;
     if ProblemKind::OBSERVED.contains(&id.kind) {
-        return Err(Rejection::invalid(
-            "problem",
-            format!("{id} cannot be dismissed; it closes when its cause ends"),
-        )
-        .into());
+        return Err(
+            Rejection::invalid("problem", format!("{id} cannot be dismissed; it closes when its cause ends")).into()
+        );
     }
     if Problem::read(&*ctx.staged, id)?.is_none() {
         return Err(Rejection::not_found(format!("problem {id} in namespace {:?}", id.namespace)).into());
@@ -117,9 +111,7 @@ impl<V: View> ApplyContext<'_, V> {
         if recent.failures > 1 {
             report.text += &format!(" {} runs in a row have failed.", recent.failures);
         }
-        report
-            .text
-            .extend(recent.finished_at.map(|at| format!(" Last success: {at}.")));
+        report.text.extend(recent.finished_at.map(|at| format!(" Last success: {at}.")));
         if matches!(run.state, RunState::Lost { .. }) {
             report.advice = format!("find out its outcome, and record it: `schedcli resolve {}`", run.id);
         }
@@ -133,12 +125,7 @@ impl<V: View> ApplyContext<'_, V> {
         status: &TaskStatus,
         range: &MissedRange,
     ) -> Result<(), StorageFault> {
-        let MissedRange {
-            first,
-            last,
-            count,
-            reason,
-        } = range;
+        let MissedRange { first, last, count, reason } = range;
         let text = match count {
             _ if status.is_orphan => format!("runs no more: {reason}."),
             1 => format!("missed its start at {first}: {reason}."),
@@ -172,9 +159,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn close_task_problems(&mut self, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
         if status.recent.failures > 0 || status.recent.missed_at.is_some() {
             for kind in [ProblemKind::Failing, ProblemKind::Missed] {
-                self.close_problem(&ProblemId::new(kind, &status.namespace, task), |_| {
-                    "was removed.".to_owned()
-                })?;
+                self.close_problem(&ProblemId::new(kind, &status.namespace, task), |_| "was removed.".to_owned())?;
             }
         }
         Ok(())
@@ -196,11 +181,8 @@ impl<V: View> ApplyContext<'_, V> {
                     1 => format!("had a failure: {}", report.sentence()),
                     _ => format!("had {count} failures. The newest: {}", report.sentence()),
                 };
-                report.name = if queue.is_empty() {
-                    "Tasks without a name".to_owned()
-                } else {
-                    format!("Queue {queue}")
-                };
+                report.name =
+                    if queue.is_empty() { "Tasks without a name".to_owned() } else { format!("Queue {queue}") };
             }
             report
         })
@@ -231,16 +213,8 @@ impl<V: View> ApplyContext<'_, V> {
             notice.report.text += " This problem goes on, but is no longer sent here.";
             self.notify(&notice);
         }
-        for to in due
-            .receivers
-            .iter()
-            .filter(|to| due.is_reminder || due.new.contains(to))
-        {
-            let stage = if due.new.contains(to) {
-                Stage::Opened
-            } else {
-                Stage::Reminder
-            };
+        for to in due.receivers.iter().filter(|to| due.is_reminder || due.new.contains(to)) {
+            let stage = if due.new.contains(to) { Stage::Opened } else { Stage::Reminder };
             self.notify(&Notification::for_problem(to, &problem, stage, now));
             problem.announced_at = now;
         }

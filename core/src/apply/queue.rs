@@ -70,8 +70,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn move_queue_count(&mut self, old: Option<QueueCounter<'_>>, new: Option<QueueCounter<'_>>) {
         if old != new {
             for (counter, change) in [(old, -1), (new, 1)] {
-                self.queue_changes
-                    .extend(counter.map(|(key, column)| (key.encode(), column, change)));
+                self.queue_changes.extend(counter.map(|(key, column)| (key.encode(), column, change)));
             }
         }
     }

@@ -22,9 +22,7 @@ impl<V: View> ApplyContext<'_, V> {
             // The start would get an old time, and leave its window too early.
             return Ok(Some(self.now().plus_millis(1)));
         }
-        let mut log: StartLog = self
-            .get(&Key::StartLog(&run.namespace, group), Kind::StartLog)?
-            .unwrap_or_default();
+        let mut log: StartLog = self.get(&Key::StartLog(&run.namespace, group), Kind::StartLog)?.unwrap_or_default();
         log.advance_to(self.now());
         Ok(log.next_start(rate, reserved))
     }

@@ -24,11 +24,7 @@ pub(super) fn apply_once<'a, V: View>(
     let now = ctx.now();
     if let RequestKey::Client { expires_at, .. } = request {
         if *expires_at <= now {
-            return Err(Rejection::RequestExpired {
-                expired_at: *expires_at,
-                now,
-            }
-            .into());
+            return Err(Rejection::RequestExpired { expired_at: *expires_at, now }.into());
         }
         // While the time of the state stands still, it cannot show that an expiry is too far ahead.
         if !ctx.time_unconfirmed && expires_at.millis_since(now) > 2 * limits::REQUEST_TTL_MS {
@@ -49,10 +45,8 @@ pub(super) fn apply_once<'a, V: View>(
     ctx.require_entry_capacity()?;
     match request {
         RequestKey::Client { .. } if ctx.meta.requests >= limits::STORED_REPLIES_MAX => {
-            let what = format!(
-                "{} replies to recent requests are stored, which is the maximum",
-                limits::STORED_REPLIES_MAX
-            );
+            let what =
+                format!("{} replies to recent requests are stored, which is the maximum", limits::STORED_REPLIES_MAX);
             return Err(Rejection::overloaded(what, 5000).into());
         }
         RequestKey::Client { .. } => ctx.meta.requests += 1,
@@ -74,10 +68,7 @@ fn count_request_key_against_quota<V: View>(
     namespace: &str,
 ) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
-    let charged = own
-        .filter(|_| !ctx.caller.rights.reaches(namespace))
-        .map_or(namespace, String::as_str)
-        .to_owned();
+    let charged = own.filter(|_| !ctx.caller.rights.reaches(namespace)).map_or(namespace, String::as_str).to_owned();
     let most = Config::read(&*ctx.staged)?.request_keys_max();
     if update_key_count(ctx, &charged, 1)? > most {
         let what = format!(
@@ -96,10 +87,7 @@ pub(super) fn update_key_count<V: View>(
     change: i64,
 ) -> Result<u64, StorageFault> {
     let key = Key::KeyCount(namespace);
-    let count = ctx
-        .get(&key, Kind::KeyCount)?
-        .unwrap_or(0u64)
-        .saturating_add_signed(change);
+    let count = ctx.get(&key, Kind::KeyCount)?.unwrap_or(0u64).saturating_add_signed(change);
     if count == 0 {
         ctx.delete(&key);
     } else {

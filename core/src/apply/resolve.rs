@@ -21,11 +21,9 @@ pub(super) fn resolve_lost_run<V: View>(
         RunState::Lost { token } => token,
         RunState::Running { token, session } if is_lease_expired(ctx, session)? => token,
         _ => {
-            return Err(wrong_run_state(
-                &old,
-                "only a run that is LOST, or whose worker is silent, can be resolved",
-            )
-            .into());
+            return Err(
+                wrong_run_state(&old, "only a run that is LOST, or whose worker is silent, can be resolved").into()
+            );
         }
     };
     let old_status = ctx.status(id.task)?;
@@ -79,8 +77,5 @@ pub(super) fn resolve_lost_run<V: View>(
         }
     }
     ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-    Ok(Reply::Run {
-        run: Some(id),
-        task: id.task,
-    })
+    Ok(Reply::Run { run: Some(id), task: id.task })
 }

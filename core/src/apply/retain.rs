@@ -30,12 +30,7 @@ pub(super) fn apply_retention<V: View>(
 ) -> Result<Reply, HandlerError> {
     let mut count = 0;
     let ended_max = Config::read(&*ctx.staged)?.ended_tasks_max();
-    for (position, id) in expired
-        .iter()
-        .chain(oldest)
-        .enumerate()
-        .take(limits::ITEMS_PER_COMMAND_MAX)
-    {
+    for (position, id) in expired.iter().chain(oldest).enumerate().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_command_change_limit_reached() {
             break;
         }
@@ -45,10 +40,7 @@ pub(super) fn apply_retention<V: View>(
     let is_cut = ctx.is_command_change_limit_reached();
     count += ctx.prune_expired_tokens()? + ctx.prune_audit_log()? + ctx.prune_start_logs()?;
     let (dropped, more) = prune_stored_replies(ctx, requests_until.min(ctx.now()))?;
-    Ok(Reply::Count {
-        count: count + dropped,
-        more: more || is_cut,
-    })
+    Ok(Reply::Count { count: count + dropped, more: more || is_cut })
 }
 
 /// Deletes what has expired of a task. Returns whether anything has changed.
@@ -56,10 +48,7 @@ fn prune_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, too_many: bool
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
-    if old
-        .expires_at()
-        .is_some_and(|at| too_many && !old.is_kept_for_name() || at <= ctx.now())
-    {
+    if old.expires_at().is_some_and(|at| too_many && !old.is_kept_for_name() || at <= ctx.now()) {
         delete_ended_task(ctx, id, &old)?;
         return Ok(true);
     }
@@ -85,10 +74,7 @@ fn expire_runs<V: View>(
 ) -> Result<(), StorageFault> {
     let age_ms = status.policy.retention.age_ms_max(outcome == RunOutcome::Finished);
     let until = ctx.now().plus_millis(-age_ms);
-    let Some(oldest) = status
-        .retention_cursor_mut(outcome)
-        .filter(|oldest| oldest.ended_at <= until)
-    else {
+    let Some(oldest) = status.retention_cursor_mut(outcome).filter(|oldest| oldest.ended_at <= until) else {
         return Ok(());
     };
     let (mut left, mut next, mut has_deleted) = (None, oldest.number, false);
@@ -108,12 +94,7 @@ fn expire_runs<V: View>(
             next = number + 1;
             if ended_at <= until {
                 let mut is_current = false;
-                for current in status
-                    .current
-                    .iter_mut()
-                    .flatten()
-                    .filter(|current| current.number == number)
-                {
+                for current in status.current.iter_mut().flatten().filter(|current| current.number == number) {
                     (current.is_overdue, is_current) = (true, true);
                 }
                 if is_current {
@@ -164,10 +145,7 @@ fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &T
     for is_range in [false, true] {
         if status.outcome_records > 0 {
             let (from, to) = Key::outcomes_range(id, is_range, Timestamp::MIN, Timestamp::MAX);
-            for (key, _) in ctx
-                .staged
-                .scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?
-            {
+            for (key, _) in ctx.staged.scan(Table::Outcomes, &from, &to, limits::ITEMS_PER_COMMAND_MAX)? {
                 ctx.staged.delete(Table::Outcomes, key);
                 status.outcome_records = status.outcome_records.saturating_sub(1);
             }
@@ -209,9 +187,7 @@ fn prune_stored_replies<V: View>(ctx: &mut ApplyContext<'_, V>, until: Timestamp
     }
     ctx.meta.requests = ctx.meta.requests.saturating_sub(dropped);
     let (from, to) = Key::caller_expiries_range_until(until);
-    let expired = ctx
-        .staged
-        .scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
+    let expired = ctx.staged.scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
     more |= expired.len() == limits::ITEMS_PER_COMMAND_MAX;
     for (expiry, value) in expired {
         let charged: String = decode_record(Table::Requests, &expiry, Kind::RequestExpiry, &value)?;

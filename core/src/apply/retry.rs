@@ -13,10 +13,7 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     let old_run = ctx.run(id)?;
     let old = ctx.status(id.task)?;
     let mut status = old.clone();
-    let reply = Reply::Run {
-        run: Some(id),
-        task: id.task,
-    };
+    let reply = Reply::Run { run: Some(id), task: id.task };
     if matches!(old_run.state, RunState::Delayed { .. }) {
         ctx.end_delay(&mut status, &old_run)?;
         ctx.set_status(id.task, Some(&old), Some(&status))?;
@@ -77,17 +74,11 @@ pub(super) fn apply_changed_tries<V: View>(
         // The end of a child can end others, and retention can delete those.
         let Some(old) = ctx.find_run(id)? else { continue };
         let done = old.tries.saturating_sub(old.tries_before.unwrap_or(0));
-        let has_failed = old
-            .attempts
-            .last()
-            .is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
+        let has_failed = old.attempts.last().is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
         if done == 0 || !has_failed || old.state.is_terminal() {
             continue;
         }
-        let cause = old
-            .reason
-            .split_once(" failed: ")
-            .map_or(&*old.reason, |(_, cause)| cause);
+        let cause = old.reason.split_once(" failed: ").map_or(&*old.reason, |(_, cause)| cause);
         let mut new = old.clone();
         if done >= tries.max {
             ctx.end_run(status, &old, new, RunState::Failed, cause.to_owned())?;

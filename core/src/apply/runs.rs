@@ -102,10 +102,7 @@ impl<V: View> ApplyContext<'_, V> {
         origin: &RunOrigin,
     ) -> Result<InitialRunState, HandlerError> {
         if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
-            let what = format!(
-                "task {id} has {} unfinished runs, which is the maximum",
-                limits::LIVE_RUNS_MAX
-            );
+            let what = format!("task {id} has {} unfinished runs, which is the maximum", limits::LIVE_RUNS_MAX);
             return Err(Rejection::overloaded(what, 1000).into());
         }
         if !origin.yields() && self.are_all_live_runs_needing(id, status)? {
@@ -126,14 +123,9 @@ impl<V: View> ApplyContext<'_, V> {
     /// Counts the first start of a run, and tells the task's heartbeat address. A backfill is not late.
     pub(super) fn record_first_start(&mut self, status: &TaskStatus, run: &Run) {
         let late_ms = self.now().millis_since(run.scheduled_at);
-        self.meta
-            .minute
-            .count_run_start(if run.origin.is_current() { late_ms } else { 0 });
+        self.meta.minute.count_run_start(if run.origin.is_current() { late_ms } else { 0 });
         if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
-            self.emit_effect(LeaderHint::Heartbeat {
-                run: run.id,
-                ended: false,
-            });
+            self.emit_effect(LeaderHint::Heartbeat { run: run.id, ended: false });
         }
     }
 
@@ -172,10 +164,7 @@ impl<V: View> ApplyContext<'_, V> {
         self.meta.minute.count_run_end(state);
         self.notify_of_end(status, &new)?;
         if status.policy.heartbeat_url.is_some() && shows_health {
-            self.emit_effect(LeaderHint::Heartbeat {
-                run: new.id,
-                ended: true,
-            });
+            self.emit_effect(LeaderHint::Heartbeat { run: new.id, ended: true });
         }
         self.emit_effect(LeaderHint::RunClosed { run: new.id, state });
         if status.is_needed && state == RunState::Finished {
@@ -227,11 +216,7 @@ impl<V: View> ApplyContext<'_, V> {
                 Some(_) | None => TaskState::Failed,
             },
         };
-        status.ended_at = if status.state.is_ended() {
-            Some(status.ended_at.unwrap_or(self.meta.now))
-        } else {
-            None
-        };
+        status.ended_at = if status.state.is_ended() { Some(status.ended_at.unwrap_or(self.meta.now)) } else { None };
     }
 
     /// Deletes the oldest ended runs beyond the task's limits: normally one per ended run. After a change of the limits there may be many,
@@ -261,11 +246,7 @@ impl<V: View> ApplyContext<'_, V> {
             };
             let mut number = runs.last().map_or(oldest.number, |run| run.id.number + 1);
             for run in &runs {
-                let is_current = status
-                    .current
-                    .iter()
-                    .flatten()
-                    .any(|current| current.number == run.id.number);
+                let is_current = status.current.iter().flatten().any(|current| current.number == run.id.number);
                 let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
                 if run.id == ended || is_current || is_retried || self.is_awaited(status, run)? {
                     number = number.min(run.id.number);
@@ -286,10 +267,8 @@ impl<V: View> ApplyContext<'_, V> {
         first: u64,
         limit: usize,
     ) -> Result<Vec<u64>, StorageFault> {
-        let (from, (_, to)) = (
-            Key::EndedOfTask(task, outcome, first).encode(),
-            Key::task_ended_runs_range(task, outcome),
-        );
+        let (from, (_, to)) =
+            (Key::EndedOfTask(task, outcome, first).encode(), Key::task_ended_runs_range(task, outcome));
         let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
         let numbers: Option<Vec<u64>> = keys.iter().map(|(key, _)| decode_u64(key.get(10..)?)).collect();
         numbers.ok_or_else(|| StorageFault::Inconsistent(format!("invalid key of an ended run of task {task}")))
@@ -333,11 +312,7 @@ impl<V: View> ApplyContext<'_, V> {
             new.reason = reason.to_owned();
             self.set_run(old.id, Some(old), Some(&new))?;
         }
-        self.emit_effect(LeaderHint::Kill {
-            run: old.id,
-            token,
-            session,
-        });
+        self.emit_effect(LeaderHint::Kill { run: old.id, token, session });
         Ok(())
     }
 
@@ -358,12 +333,7 @@ impl<V: View> ApplyContext<'_, V> {
             reason: range.reason.clone(),
         };
         self.append_ledger_line(task, status, fact);
-        self.record_outcome_without_run(
-            task,
-            status,
-            (range.first, range.last, range.count),
-            OccurrenceOutcome::Missed,
-        )
+        self.record_outcome_without_run(task, status, (range.first, range.last, range.count), OccurrenceOutcome::Missed)
     }
 
     /// Records occurrences that a calendar closes. Extends the newest ledger line if they directly follow its occurrences. The caller
@@ -384,12 +354,7 @@ impl<V: View> ApplyContext<'_, V> {
             count: range.count,
             calendar: range.calendar.clone(),
         };
-        if let Some(LedgerLineContent::Closed {
-            first,
-            last,
-            count,
-            calendar,
-        }) = newest.map(|line| line.fact)
+        if let Some(LedgerLineContent::Closed { first, last, count, calendar }) = newest.map(|line| line.fact)
             && status.last_scheduled == Some(last)
             && calendar == range.calendar
         {
@@ -405,9 +370,7 @@ impl<V: View> ApplyContext<'_, V> {
         status.occurrences = status.occurrences.saturating_add(range.count);
         self.meta.skipped = self.meta.skipped.saturating_add(range.count);
         self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(range.count);
-        status
-            .recent
-            .record_occurrences_without_run(OccurrenceOutcome::Skipped, range.count);
+        status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, range.count);
         self.append_ledger_line(task, status, fact);
         self.record_outcome_without_run(
             task,

@@ -30,9 +30,7 @@ pub(super) fn open<V: View>(
     let (bound, journal) = (session.bound, session.journal);
     let current: Option<SessionId> = ctx.get(&Key::Journal(journal), Kind::JournalEntry)?;
     let rebound = match current {
-        Some(id) => ctx
-            .get::<Session>(&Key::Session(id), Kind::Session)?
-            .map(|live| (id, live)),
+        Some(id) => ctx.get::<Session>(&Key::Session(id), Kind::Session)?.map(|live| (id, live)),
         None => None,
     };
     let id = match rebound {
@@ -79,11 +77,7 @@ pub(super) fn open<V: View>(
         let disposition = decide_held_attempt_action(found.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
     }
-    Ok(Reply::Session {
-        id,
-        bound,
-        dispositions,
-    })
+    Ok(Reply::Session { id, bound, dispositions })
 }
 
 /// Returns a job to the worker that still has its attempt after the end of the lease, unless the run has moved on. So a worker that was cut
@@ -129,9 +123,7 @@ fn resume_lost_attempt<V: View>(
 fn claim_name<V: View>(ctx: &ApplyContext<'_, V>, session: &mut Session) -> Result<(), HandlerError> {
     if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
         let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
-        let kept = session
-            .worker
-            .floor_char_boundary(limits::NAME_BYTES_MAX - suffix.len());
+        let kept = session.worker.floor_char_boundary(limits::NAME_BYTES_MAX - suffix.len());
         session.worker.replace_range(kept.., &suffix);
     }
     let worker = &session.worker;
@@ -155,12 +147,7 @@ fn is_name_free<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool
 
 /// Checks that the journal of an opening continues the journal that its session knows.
 fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<(), Rejection> {
-    let other = |problem: String| {
-        Err(Rejection::OtherJournal {
-            worker: opening.worker.clone(),
-            problem,
-        })
-    };
+    let other = |problem: String| Err(Rejection::OtherJournal { worker: opening.worker.clone(), problem });
     match (live.position, opening.position) {
         (Some(known), None) => return other(format!("had {} records and is missing", known.length)),
         (Some(known), Some(reported)) => check_journal_growth(known, reported).or_else(other)?,
@@ -175,10 +162,7 @@ fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<
 /// Checks that a journal can have grown from `known` to `reported`.
 fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
     if reported.length < known.length {
-        return Err(format!(
-            "has {} records, but had {} before",
-            reported.length, known.length
-        ));
+        return Err(format!("has {} records, but had {} before", reported.length, known.length));
     }
     if reported.length == known.length && reported.head != known.head {
         return Err(format!("has {} records, but they differ from before", reported.length));
@@ -199,11 +183,7 @@ pub(super) fn update_reporting_session<V: View>(
     };
     if reported.length >= known.length {
         if let Err(problem) = check_journal_growth(known, reported) {
-            return Err(Rejection::OtherJournal {
-                worker: session.worker,
-                problem,
-            }
-            .into());
+            return Err(Rejection::OtherJournal { worker: session.worker, problem }.into());
         }
         if reported.length > known.length {
             session.position = Some(reported);
@@ -224,24 +204,13 @@ pub fn decide_held_attempt_action(
         return HeldAttemptAction::Stale;
     };
     let is_current = run.state.current_attempt_and_session() == Some((token, session));
-    let own = run
-        .attempts
-        .iter()
-        .any(|attempt| attempt.token == token && attempt.journal == journal);
+    let own = run.attempts.iter().any(|attempt| attempt.token == token && attempt.journal == journal);
     // The worker has returned and still runs it: let it finish and report.
     let has_returned = own && matches!(run.state, RunState::Lost { token: lost, .. } if lost == token);
     if is_current || has_returned {
-        return if run.stopping.is_some() {
-            HeldAttemptAction::Kill
-        } else {
-            HeldAttemptAction::Continue
-        };
+        return if run.stopping.is_some() { HeldAttemptAction::Kill } else { HeldAttemptAction::Continue };
     }
-    if own && is_result_recorded(run, token) {
-        HeldAttemptAction::Recorded
-    } else {
-        HeldAttemptAction::Stale
-    }
+    if own && is_result_recorded(run, token) { HeldAttemptAction::Recorded } else { HeldAttemptAction::Stale }
 }
 
 /// Takes back the runs of a silent worker that cannot have started, and those whose leases have expired. Looks at a bounded number of runs;
@@ -256,11 +225,7 @@ pub(super) fn expire<V: View>(
 ) -> Result<Reply, HandlerError> {
     let mut session = load_session_unless_reopened(ctx, id, bound)?;
     // A restore ends all leases with an endless silence, although the worker was in contact until the backup.
-    let ago_ms = if silent_ms == u64::MAX {
-        0
-    } else {
-        silent_ms.min(lease::MAX_MS)
-    };
+    let ago_ms = if silent_ms == u64::MAX { 0 } else { silent_ms.min(lease::MAX_MS) };
     let mut silence = session.silence.unwrap_or(WorkerContactLoss {
         since: ctx.now().plus_millis(-i64::try_from(ago_ms).unwrap_or(0)),
         ms: 0,
@@ -273,10 +238,7 @@ pub(super) fn expire<V: View>(
         silence.next_ms = u64::MAX;
     }
     let mut count = 0;
-    for (seen, run) in held_run_ids(ctx, id, from, limits::RUNS_PER_SESSION_EXPIRY_MAX + 1)?
-        .into_iter()
-        .enumerate()
-    {
+    for (seen, run) in held_run_ids(ctx, id, from, limits::RUNS_PER_SESSION_EXPIRY_MAX + 1)?.into_iter().enumerate() {
         if seen == limits::RUNS_PER_SESSION_EXPIRY_MAX || ctx.is_command_change_limit_reached() {
             silence.resume = Some(run);
             break;
@@ -404,12 +366,7 @@ fn load_session_unless_reopened<V: View>(
     if session.bound == bound {
         return Ok(session);
     }
-    Err(Rejection::wrong_state(
-        format!("session {id}"),
-        "reopened",
-        "the newer opening renewed its lease",
-    )
-    .into())
+    Err(Rejection::wrong_state(format!("session {id}"), "reopened", "the newer opening renewed its lease").into())
 }
 
 fn remove<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, session: &Session) -> Result<(), StorageFault> {

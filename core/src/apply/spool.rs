@@ -107,10 +107,7 @@ pub(super) fn clear<V: View>(ctx: &mut ApplyContext<'_, V>, upto: u64) -> Result
         ctx.meta.spool_head += 1;
         count += 1;
     }
-    Ok(Reply::Count {
-        count,
-        more: ctx.meta.spool_head < upto.min(ctx.meta.spool_tail),
-    })
+    Ok(Reply::Count { count, more: ctx.meta.spool_head < upto.min(ctx.meta.spool_tail) })
 }
 
 impl<V: View> ApplyContext<'_, V> {

@@ -41,10 +41,7 @@ pub(super) fn submit<V: View>(
     ctx.require_task_quota(&spec.namespace)?;
     let keeps_name = spec.name.is_some() && policy.if_exists.is_none();
     if keeps_name && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
-        let (kept, most) = (
-            ctx.meta.named_ended_tasks,
-            Config::read(&*ctx.staged)?.ended_tasks_max(),
-        );
+        let (kept, most) = (ctx.meta.named_ended_tasks, Config::read(&*ctx.staged)?.ended_tasks_max());
         if kept >= most {
             let problem = format!(
                 "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, raise the setting, or omit the name"
@@ -53,13 +50,7 @@ pub(super) fn submit<V: View>(
         }
     }
     ctx.meta.last_task = id.0;
-    let task = NewTask {
-        spec,
-        created_at: ctx.now(),
-        by: principal,
-        trace: ctx.trace,
-        change: None,
-    };
+    let task = NewTask { spec, created_at: ctx.now(), by: principal, trace: ctx.trace, change: None };
     ctx.put(&Key::Task(id), Kind::Task, &task);
     for (label, value) in &spec.labels {
         ctx.put_key(&Key::Label(&spec.namespace, label, value, id));
@@ -99,10 +90,7 @@ pub(super) fn queue_task<V: View>(
         && (at..=ctx.now()).contains(&last)
     {
         // That occurrence was fired since the leader's plan. The ticker searches for the one after it at once.
-        status.next = NextRun::GaveUp {
-            retry_at: ctx.now(),
-            searched_until: last,
-        };
+        status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last };
     }
     if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
         // Earlier occurrences count, whatever the new start is.
@@ -114,12 +102,7 @@ pub(super) fn queue_task<V: View>(
         status.next = NextRun::Never;
         status.last_scheduled = Some(now);
         status.occurrences += 1;
-        let new = NewRun {
-            origin: RunOrigin::Scheduled,
-            scheduled_at: now,
-            params: Vec::new(),
-            inputs: Vec::new(),
-        };
+        let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, params: Vec::new(), inputs: Vec::new() };
         // The task's only occurrence waits for earlier runs, instead of being skipped.
         let place = ctx.place_run(id, status, &new.origin)?;
         let run = ctx.create_run(id, status, new, place)?;

@@ -59,12 +59,7 @@ impl View for CountingView<'_> {
 
 impl State {
     fn new() -> Self {
-        Self {
-            tables: MemTables::new(),
-            index: 0,
-            now: 1000,
-            reads: Cell::default(),
-        }
+        Self { tables: MemTables::new(), index: 0, now: 1000, reads: Cell::default() }
     }
 
     fn meta(&self) -> SchedulerMetadata {
@@ -74,23 +69,13 @@ impl State {
     /// Applies an entry. Returns the replies and the number of changed records.
     fn apply(&mut self, items: Vec<CommandWithOrigin>) -> (Vec<Result<Reply, Rejection>>, usize) {
         self.index += 1;
-        let entry = Entry {
-            term: 1,
-            now: at_ms(self.now),
-            items,
-        };
-        let position = LogPosition {
-            index: self.index,
-            term: 1,
-        };
+        let entry = Entry { term: 1, now: at_ms(self.now), items };
+        let position = LogPosition { index: self.index, term: 1 };
         let mut staged = StagedView::new(CountingView(&self.tables, &self.reads));
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap();
         let changes = staged.into_changes();
         let ranges = changes.iter().filter(|c| matches!(c, Change::DeleteRange { .. }));
-        assert!(
-            ranges.count() <= entry.items.len(),
-            "many range deletions slow down reads"
-        );
+        assert!(ranges.count() <= entry.items.len(), "many range deletions slow down reads");
         let count = changes.len();
         self.tables.write(changes);
         (outcomes.into_iter().map(|outcome| outcome.reply).collect(), count)
@@ -115,14 +100,8 @@ impl State {
 
     /// Adds a recurring task whose runs may overlap.
     fn add_recurring_task(&mut self, finish_within_ms: Option<u64>) -> TaskId {
-        let schedule = Schedule::Every {
-            every_ms: 1000,
-            anchor: Timestamp::EPOCH,
-        };
-        let mut policy = Policy {
-            overlap: OverlapPolicy::Allow,
-            ..Policy::default()
-        };
+        let schedule = Schedule::Every { every_ms: 1000, anchor: Timestamp::EPOCH };
+        let mut policy = Policy { overlap: OverlapPolicy::Allow, ..Policy::default() };
         policy.retention.failed_max = 10_000;
         policy.run.finish_within_ms = finish_within_ms;
         self.submit(schedule, policy, NextRun::At(at_ms(1000)))
@@ -183,11 +162,7 @@ impl State {
             temporary: false,
         };
         match self.apply_one(open).0 {
-            Reply::Session {
-                id,
-                bound,
-                dispositions,
-            } => {
+            Reply::Session { id, bound, dispositions } => {
                 let each = dispositions.into_iter().map(|(_, _, disposition)| disposition);
                 (id, bound, each.collect())
             }
@@ -237,18 +212,11 @@ fn full_fire_item(task: TaskId, from: i64) -> FireItem {
 }
 
 fn fire(items: Vec<FireItem>) -> Command {
-    Command::Fire {
-        leader_since: Timestamp::EPOCH,
-        items,
-    }
+    Command::Fire { leader_since: Timestamp::EPOCH, items }
 }
 
 fn expire(session: SessionId, bound: AttemptToken, silent_ms: u64) -> Command {
-    Command::SessionExpire {
-        session,
-        bound,
-        silent_ms,
-    }
+    Command::SessionExpire { session, bound, silent_ms }
 }
 
 /// The report of an attempt that started and succeeded at `at`.
@@ -268,10 +236,7 @@ fn assert_changes_at_most(changes: usize, changes_max: usize) {
 }
 
 fn dequeue(task: TaskId) -> Command {
-    Command::Dequeue {
-        task: TaskRef::Id(task),
-        kill: false,
-    }
+    Command::Dequeue { task: TaskRef::Id(task), kill: false }
 }
 
 /// Repeats a command until nothing is left. Returns how much was done, and in how many entries.
@@ -299,11 +264,7 @@ fn retention_deletes_many_runs_in_several_entries() {
         state.apply_one(dequeue(*task));
     }
     state.now += 30 * DAY_MS;
-    let retain = Command::Retain {
-        expired: tasks,
-        oldest: Vec::new(),
-        requests_until: Timestamp::EPOCH,
-    };
+    let retain = Command::Retain { expired: tasks, oldest: Vec::new(), requests_until: Timestamp::EPOCH };
     let most = CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX;
     let (_, entries) = repeat_until_done(&mut state, &retain, most);
     assert!(entries > 1);
@@ -376,11 +337,7 @@ fn overdue_runs_with_many_dependents_are_stopped_in_several_entries() {
     let due = Command::Due { runs: runs.clone() };
     let (reply, changes) = state.apply_one(due.clone());
     assert_changes_at_most(changes, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
-    let Reply::Count {
-        count: first,
-        more: true,
-    } = reply
-    else {
+    let Reply::Count { count: first, more: true } = reply else {
         panic!("{reply:?}");
     };
     // Those that have ended do not count again.
@@ -397,9 +354,7 @@ fn session_expiry_with_many_dependents_spans_several_entries() {
     let runs = state.add_task_with_dependents(None, 100);
     let (session, bound, _) = state.open_session(&[]);
     state.assign(&runs, session);
-    let cancel = runs
-        .iter()
-        .map(|run| CommandWithOrigin::from_leader(Command::Cancel { run: *run }));
+    let cancel = runs.iter().map(|run| CommandWithOrigin::from_leader(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
     let expire = expire(session, bound, u64::MAX);
     let (done, entries) = repeat_until_done(&mut state, &expire, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
@@ -410,18 +365,9 @@ fn session_expiry_with_many_dependents_spans_several_entries() {
 #[test]
 fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let mut state = State::new();
-    let policy = Policy {
-        lease_ms: Some(60_000),
-        overlap: OverlapPolicy::Allow,
-        ..Policy::default()
-    };
+    let policy = Policy { lease_ms: Some(60_000), overlap: OverlapPolicy::Allow, ..Policy::default() };
     let task = state.submit(Schedule::Manual, policy, NextRun::Never);
-    let trigger = || {
-        CommandWithOrigin::from_leader(Command::Trigger {
-            task: TaskRef::Id(task),
-            params: Vec::new(),
-        })
-    };
+    let trigger = || CommandWithOrigin::from_leader(Command::Trigger { task: TaskRef::Id(task), params: Vec::new() });
     state.apply((0..LIVE_RUNS_MAX).map(|_| trigger()).collect());
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
     let (session, bound, _) = state.open_session(&[]);
@@ -429,23 +375,14 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let granted = RUNS_PER_SESSION_EXPIRY_MAX + 10;
     let grant = |&(run, token): &(RunId, AttemptToken)| {
         let position = None;
-        CommandWithOrigin::from_leader(Command::Grant {
-            run,
-            token,
-            session,
-            position,
-        })
+        CommandWithOrigin::from_leader(Command::Grant { run, token, session, position })
     };
     state.apply(held[..granted].iter().map(grant).collect());
     let (first, rest) = (RUNS_PER_SESSION_EXPIRY_MAX as u64, (runs.len() - granted) as u64);
     // The leases end between the two parts of the second pass, so a third one follows.
-    for (silent_ms, count, more) in [
-        (11_000, 0, true),
-        (11_000, rest, false),
-        (60_000, 0, true),
-        (62_000, 10, true),
-        (62_000, first, false),
-    ] {
+    for (silent_ms, count, more) in
+        [(11_000, 0, true), (11_000, rest, false), (60_000, 0, true), (62_000, 10, true), (62_000, first, false)]
+    {
         let (reply, _) = state.apply_one(expire(session, bound, silent_ms));
         assert_eq!(reply, Reply::Count { count, more });
     }
@@ -470,10 +407,7 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
         let (reopened, _, dispositions) = state.open_session(&held);
         assert!(reopened == session && dispositions == expected, "{dispositions:?}");
         let (replies, _) = state.apply(vec![CommandWithOrigin::from_leader(expire.clone())]);
-        assert!(
-            matches!(replies[..], [Err(Rejection::WrongState { .. })]),
-            "{replies:?}"
-        );
+        assert!(matches!(replies[..], [Err(Rejection::WrongState { .. })]), "{replies:?}");
     }
     assert_eq!(state.meta().running, (runs.len() - RUNS_PER_SESSION_EXPIRY_MAX) as u64);
     state.check();
@@ -503,10 +437,7 @@ fn run_reports_with_many_dependents_are_recorded_in_several_entries() {
 #[test]
 fn large_parameters_for_many_followers_are_copied_in_several_entries() {
     let mut state = State::new();
-    let policy = Policy {
-        overlap: OverlapPolicy::Allow,
-        ..Policy::default()
-    };
+    let policy = Policy { overlap: OverlapPolicy::Allow, ..Policy::default() };
     let task = state.submit(Schedule::Manual, policy, NextRun::Never);
     for _ in 0..DEPENDENTS_MAX {
         state.add_dependent(task, true);
@@ -535,10 +466,7 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     let requests: Vec<CommandWithOrigin> = (0..)
         .zip(&tasks)
         .map(|(nonce, task)| CommandWithOrigin {
-            request: Some(RequestKey::Client {
-                expires_at: at_ms(60_000),
-                nonce,
-            }),
+            request: Some(RequestKey::Client { expires_at: at_ms(60_000), nonce }),
             ..CommandWithOrigin::from_leader(dequeue(*task))
         })
         .collect();
@@ -546,12 +474,7 @@ fn requests_beyond_the_limit_of_an_entry_are_refused_and_can_be_repeated() {
     assert_changes_at_most(changes, ENTRY_CHANGES_MAX + TASK_CHANGES_MAX);
     let refused: Vec<&Rejection> = replies.iter().filter_map(|reply| reply.as_ref().err()).collect();
     assert!(!refused.is_empty() && refused.len() < tasks.len());
-    assert!(
-        refused
-            .iter()
-            .all(|reject| matches!(reject, Rejection::Overloaded { .. })),
-        "{refused:?}"
-    );
+    assert!(refused.iter().all(|reject| matches!(reject, Rejection::Overloaded { .. })), "{refused:?}");
     let (replies, _) = state.apply(requests);
     assert!(replies.iter().all(Result::is_ok), "{replies:?}");
     state.check();
@@ -567,14 +490,8 @@ fn a_run_with_a_full_history_costs_a_few_reads_and_no_scan() {
     for round in 0..=Policy::default().retention.finished_max {
         state.reads.take();
         let now = state.now;
-        let once = |task: &TaskId| FireItem {
-            runs: vec![at_ms(now)],
-            ..full_fire_item(*task, now)
-        };
-        let runs: Vec<RunId> = tasks
-            .iter()
-            .map(|task| RunId::new(*task, u64::from(round) + 1))
-            .collect();
+        let once = |task: &TaskId| FireItem { runs: vec![at_ms(now)], ..full_fire_item(*task, now) };
+        let runs: Vec<RunId> = tasks.iter().map(|task| RunId::new(*task, u64::from(round) + 1)).collect();
         let items = runs.iter().map(|run| AssignItem::new(*run, session)).collect();
         let start = [fire(tasks.iter().map(once).collect()), Command::Assign { items }];
         let (mut replies, started) = state.apply(start.map(CommandWithOrigin::from_leader).into());
@@ -640,11 +557,7 @@ fn outcomes_in_any_order_match_a_plain_map() {
         end_occurrences(&mut state, task, session, &outcomes);
         expected.extend(outcomes);
         for at in (0..800).map(at_ms) {
-            assert_eq!(
-                outcome_at(&state.tables, task, at).unwrap(),
-                expected.get(&at).copied(),
-                "{at}"
-            );
+            assert_eq!(outcome_at(&state.tables, task, at).unwrap(), expected.get(&at).copied(), "{at}");
         }
     }
     let listed = list_outcomes(&state.tables, task, at_ms(400)).unwrap().spans;
@@ -680,20 +593,10 @@ fn outcomes_take_ten_bytes_at_worst_and_stay_for_400_days() {
 fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     let mut state = State::new();
     let (task, session) = (state.add_recurring_task(None), state.open_session(&[]).0);
-    let outcomes = [
-        (at_ms(1), OccurrenceOutcome::Finished),
-        (at_ms(2), OccurrenceOutcome::Failed),
-    ];
+    let outcomes = [(at_ms(1), OccurrenceOutcome::Finished), (at_ms(2), OccurrenceOutcome::Failed)];
     end_occurrences(&mut state, task, session, &outcomes);
-    let spec = TaskSpec {
-        name: Some("once".into()),
-        ..TaskSpec::new(Schedule::Now, EncodedAction::default())
-    };
-    state.apply_one(Command::Submit {
-        spec: Box::new(spec),
-        policy: Box::default(),
-        first: NextRun::Never,
-    });
+    let spec = TaskSpec { name: Some("once".into()), ..TaskSpec::new(Schedule::Now, EncodedAction::default()) };
+    state.apply_one(Command::Submit { spec: Box::new(spec), policy: Box::default(), first: NextRun::Never });
     let run = RunId::new(TaskId(2), 1);
     state.apply_one(Command::Cancel { run });
     state.now += 30 * DAY_MS;
@@ -715,10 +618,7 @@ fn backlog_behind_a_rate_costs_nothing_while_it_waits() {
     let (session, ..) = state.open_session(&[]);
     let mut spec = Box::new(TaskSpec::new(Schedule::Now, EncodedAction::default()));
     spec.policy = crate::task::PolicySpec::parse([("group", "g"), ("rate", "10/s")]).unwrap();
-    let (policy, first) = (
-        Box::new(spec.resolve_policy(&Policy::default()).unwrap()),
-        NextRun::Never,
-    );
+    let (policy, first) = (Box::new(spec.resolve_policy(&Policy::default()).unwrap()), NextRun::Never);
     let submit = CommandWithOrigin::from_leader(Command::Submit { spec, policy, first });
     for _ in 0..100 {
         state.apply(vec![submit.clone(); 1000]);
@@ -727,15 +627,11 @@ fn backlog_behind_a_rate_costs_nothing_while_it_waits() {
     let run = |task| RunId::new(TaskId(task), 1);
     for first in [1, 11, 21] {
         assert_eq!((state.meta().ready, state.meta().delayed), (10, 100_000 - 9 - first));
-        let items = (first..first + 10)
-            .map(|task| AssignItem::new(run(task), session))
-            .collect();
+        let items = (first..first + 10).map(|task| AssignItem::new(run(task), session)).collect();
         state.apply_one(Command::Assign { items });
         assert_eq!((state.meta().ready, state.tables.dump(Table::Waiting).len()), (0, 1));
         state.now += 1000;
-        let (_, changes) = state.apply_one(Command::Due {
-            runs: vec![run(first + 10)],
-        });
+        let (_, changes) = state.apply_one(Command::Due { runs: vec![run(first + 10)] });
         let (gets, scans) = state.reads.take();
         assert!(changes < 50 && gets + scans < 100, "{changes} {gets} {scans}");
     }

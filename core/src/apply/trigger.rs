@@ -18,11 +18,7 @@ pub(super) fn trigger<V: View>(
     let id = ctx.resolve_task_ref(task)?;
     reject_if_task_terminated(id, &ctx.status(id)?)?;
     if ctx.is_spooling() {
-        let action = SpoolAction::Trigger {
-            task: id,
-            params: params.to_vec(),
-            request: item.request.clone(),
-        };
+        let action = SpoolAction::Trigger { task: id, params: params.to_vec(), request: item.request.clone() };
         let by = ctx.by.clone();
         ctx.spool(&by, action);
         return Ok(Reply::Run { run: None, task: id });
@@ -41,20 +37,12 @@ pub(super) fn trigger_now<V: View>(
     let origin = RunOrigin::Manual(request);
     let place = ctx.manual_run_state(id, &old, &origin)?;
     let mut status = old.clone();
-    let new = NewRun {
-        origin,
-        scheduled_at: ctx.now(),
-        params: params.to_vec(),
-        inputs: Vec::new(),
-    };
+    let new = NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
     let run = ctx.create_run(id, &mut status, new, place)?;
     ctx.replace_runs(&mut status, run, "replaced by a manual run")?;
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(Reply::Run {
-        run: Some(run),
-        task: id,
-    })
+    Ok(Reply::Run { run: Some(run), task: id })
 }
 
 fn reject_if_task_terminated(id: TaskId, status: &TaskStatus) -> Result<(), Rejection> {

@@ -31,10 +31,7 @@ impl<V: View> ApplyContext<'_, V> {
         first: NextRun,
     ) -> Result<Option<Reply>, HandlerError> {
         let Some(name) = &spec.name else { return Ok(None) };
-        let (key, taken) = (Key::Name(&spec.namespace, name), |by| Rejection::NameTaken {
-            name: name.clone(),
-            by,
-        });
+        let (key, taken) = (Key::Name(&spec.namespace, name), |by| Rejection::NameTaken { name: name.clone(), by });
         if let Some(by) = self.get(&key, Kind::NameEntry)? {
             let holder = self.status(by)?;
             if holder.policy.if_exists.is_none() || policy.if_exists.is_none() && holder.is_unfinished_unique() {
@@ -85,13 +82,7 @@ impl<V: View> ApplyContext<'_, V> {
         (spec, policy): (&TaskSpec, &Policy),
         first: NextRun,
     ) -> Result<Reply, HandlerError> {
-        update(
-            self,
-            &TaskRef::Id(id),
-            self.status(id)?.generation,
-            (spec, policy),
-            (None, None),
-        )?;
+        update(self, &TaskRef::Id(id), self.status(id)?.generation, (spec, policy), (None, None))?;
         let old = self.status(id)?;
         let mut status = old.clone();
         if old.next != NextRun::Never || !old.is_busy() {
@@ -122,10 +113,8 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(false);
         }
         let spec = self.unique_spec(id)?;
-        let holder: Option<TaskId> = self.get(
-            &Key::Name(&spec.namespace, spec.name.as_deref().unwrap_or_default()),
-            Kind::NameEntry,
-        )?;
+        let holder: Option<TaskId> =
+            self.get(&Key::Name(&spec.namespace, spec.name.as_deref().unwrap_or_default()), Kind::NameEntry)?;
         Ok(holder != Some(id))
     }
 
@@ -162,9 +151,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn unique_tasks(&self, spec: &TaskSpec) -> Result<Vec<TaskId>, StorageFault> {
-        Ok(self
-            .get(&unique_tasks_key(spec), Kind::UniqueTasks)?
-            .unwrap_or_default())
+        Ok(self.get(&unique_tasks_key(spec), Kind::UniqueTasks)?.unwrap_or_default())
     }
 
     fn unique_spec(&self, id: TaskId) -> Result<TaskSpec, StorageFault> {

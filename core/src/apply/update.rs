@@ -211,9 +211,7 @@ fn reject_dependency_cycle<V: View>(
     let mut open: Vec<TaskId> = wanted.waits_for.clone();
     while let Some(parent) = open.pop() {
         if parent == id {
-            return Err(refuse(format!(
-                "task {id} would wait for itself, directly or through others"
-            )));
+            return Err(refuse(format!("task {id} would wait for itself, directly or through others")));
         }
         if !seen.insert(parent) {
             continue;

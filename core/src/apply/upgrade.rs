@@ -38,11 +38,7 @@ pub(super) fn mark_restored<V: View>(
     skipped_ids: u64,
 ) -> Result<Reply, HandlerError> {
     let meta = &mut ctx.meta;
-    for counter in [
-        &mut meta.last_task,
-        &mut meta.skipped_task_ids,
-        &mut meta.last_access_token,
-    ] {
+    for counter in [&mut meta.last_task, &mut meta.skipped_task_ids, &mut meta.last_access_token] {
         *counter = counter.saturating_add(skipped_ids);
     }
     ctx.meta.shutdown = Some(message.to_owned());

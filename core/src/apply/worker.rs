@@ -23,9 +23,7 @@ pub(super) fn drain<V: View>(
     }
     require_worker(ctx, worker)?;
     let (from, to) = Key::drained_workers_range();
-    let drained = ctx
-        .staged
-        .scan(Table::Sessions, &from, &to, limits::DRAINED_WORKERS_MAX)?;
+    let drained = ctx.staged.scan(Table::Sessions, &from, &to, limits::DRAINED_WORKERS_MAX)?;
     if drained.len() >= limits::DRAINED_WORKERS_MAX {
         return Err(Rejection::invalid(
             "worker",
@@ -36,12 +34,8 @@ pub(super) fn drain<V: View>(
         )
         .into());
     }
-    let record = DrainedWorker {
-        worker: worker.to_owned(),
-        since: ctx.now(),
-        by: principal.to_owned(),
-        note: note.to_owned(),
-    };
+    let record =
+        DrainedWorker { worker: worker.to_owned(), since: ctx.now(), by: principal.to_owned(), note: note.to_owned() };
     ctx.put(&Key::Drained(worker), Kind::Drained, &record);
     if let Some(id) = ctx.get(&Key::Worker(worker), Kind::WorkerEntry)?
         && let Some(session) = ctx.get(&Key::Session(id), Kind::Session)?
@@ -49,10 +43,7 @@ pub(super) fn drain<V: View>(
         ctx.free_capacity_of_worker(&session)?;
     }
     ctx.update_children_of_worker(worker)?;
-    ctx.emit_effect(LeaderHint::WorkerDrained {
-        worker: worker.to_owned(),
-        drained: true,
-    });
+    ctx.emit_effect(LeaderHint::WorkerDrained { worker: worker.to_owned(), drained: true });
     Ok(Reply::Done)
 }
 
@@ -64,10 +55,7 @@ pub(super) fn undrain<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> R
     }
     ctx.delete(&Key::Drained(worker));
     ctx.update_children_of_worker(worker)?;
-    ctx.emit_effect(LeaderHint::WorkerDrained {
-        worker: worker.to_owned(),
-        drained: false,
-    });
+    ctx.emit_effect(LeaderHint::WorkerDrained { worker: worker.to_owned(), drained: false });
     Ok(Reply::Done)
 }
 
@@ -102,13 +90,8 @@ pub(super) fn remember_absent<V: View>(
     };
     ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
     let (from, to) = Key::token_absent_workers_range(token);
-    let names = ctx
-        .staged
-        .scan(Table::Sessions, &from, &to, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
-    if let Some((key, _)) = names
-        .first()
-        .filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX)
-    {
+    let names = ctx.staged.scan(Table::Sessions, &from, &to, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
+    if let Some((key, _)) = names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX) {
         let oldest = decode_absent_of_token(key)
             .ok_or_else(|| StorageFault::Inconsistent("invalid key of an absent worker".into()))?;
         delete_absent(ctx, oldest)?;
@@ -131,9 +114,7 @@ pub(super) fn delete_absent<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str
 
 /// Whether an operator has drained the worker.
 pub(super) fn is_drained<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
-    Ok(ctx
-        .get::<DrainedWorker>(&Key::Drained(worker), Kind::Drained)?
-        .is_some())
+    Ok(ctx.get::<DrainedWorker>(&Key::Drained(worker), Kind::Drained)?.is_some())
 }
 
 /// Rejects unknown worker names, which are usually typing errors.

@@ -71,12 +71,9 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     if listed != expected {
         findings.push("the index of expiries differs from the tokens".to_owned());
     }
-    let people = tokens
-        .iter()
-        .filter_map(|(id, token)| Some((*id, token.person.as_ref()?)));
-    let expected: BTreeSet<_> = people
-        .map(|(id, person)| Key::PersonToken(&person.provider, &person.subject, id).encode())
-        .collect();
+    let people = tokens.iter().filter_map(|(id, token)| Some((*id, token.person.as_ref()?)));
+    let expected: BTreeSet<_> =
+        people.map(|(id, person)| Key::PersonToken(&person.provider, &person.subject, id).encode()).collect();
     let (from, to) = Key::person_tokens_range(&[]);
     if !state.index(Table::Access).range(from..to).eq(&expected) {
         findings.push("the index of people differs from the tokens".to_owned());
@@ -114,9 +111,7 @@ pub fn check_audit(view: &impl View) -> Result<Vec<String>, StorageFault> {
                     findings.push(format!("audit log {log:?}: line {number} is missing"));
                 }
                 if previous.is_some_and(|previous| previous != line.previous) {
-                    findings.push(format!(
-                        "audit log {log:?}: line {number} does not follow the one before"
-                    ));
+                    findings.push(format!("audit log {log:?}: line {number} does not follow the one before"));
                 }
                 previous = Some(line.hash());
                 number += 1;
@@ -126,10 +121,7 @@ pub fn check_audit(view: &impl View) -> Result<Vec<String>, StorageFault> {
             }
         }
         if number != head.next || previous.is_some_and(|previous| previous != head.hash) {
-            findings.push(format!(
-                "audit log {log:?}: ends at line {number}, expected {}",
-                head.next
-            ));
+            findings.push(format!("audit log {log:?}: ends at line {number}, expected {}", head.next));
         }
     }
     Ok(findings)

@@ -206,12 +206,7 @@ impl AccessChange {
             (AccessChange::SetSecret { namespace, name, .. } | AccessChange::DeleteSecret { namespace, name }, _) => {
                 format!("secret {namespace}/{name}")
             }
-            (
-                AccessChange::AddKey {
-                    revoke_tokens: true, ..
-                },
-                _,
-            ) => "cluster key and all other tokens".to_owned(),
+            (AccessChange::AddKey { revoke_tokens: true, .. }, _) => "cluster key and all other tokens".to_owned(),
             (AccessChange::AddKey { .. }, _) => "cluster key".to_owned(),
             _ => return None,
         })

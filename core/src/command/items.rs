@@ -75,11 +75,7 @@ pub struct AssignItem {
 impl AssignItem {
     /// Returns the assignment of a run to a free slot.
     pub fn new(run: RunId, session: SessionId) -> Self {
-        Self {
-            run,
-            session,
-            prefetch: false,
-        }
+        Self { run, session, prefetch: false }
     }
 }
 

@@ -10,10 +10,7 @@ use std::sync::Arc;
 /// Builds one calendar per list of `from..to`, in seconds.
 fn calendars(lists: &[(&str, &[(i64, i64)])]) -> Calendars {
     let closed = |list: &[(i64, i64)]| {
-        let intervals = list.iter().map(|(from, to)| Interval {
-            from: t(*from),
-            to: t(*to),
-        });
+        let intervals = list.iter().map(|(from, to)| Interval { from: t(*from), to: t(*to) });
         let spec = CalendarSpec::new(String::new(), "UTC".into(), Vec::new(), intervals.collect());
         Arc::new(ClosedTimes::compile(&spec, &NoZones).expect("compiles"))
     };
@@ -62,13 +59,7 @@ fn plan_all_due(
 /// Every ten seconds from 100 on: closed times, now, policy, count -> decisions. Times in seconds.
 #[test]
 fn calendar_skipped_occurrences_are_listed_apart_from_missed_ones() {
-    type Row = (
-        &'static [(i64, i64)],
-        i64,
-        MissedRunPolicy,
-        Option<u64>,
-        &'static [&'static str],
-    );
+    type Row = (&'static [(i64, i64)], i64, MissedRunPolicy, Option<u64>, &'static [&'static str]);
     let three = All { max: 3 };
     let rows: Vec<Row> = vec![
         (&[], 100, Latest, None, &["run 100"]),
@@ -77,42 +68,16 @@ fn calendar_skipped_occurrences_are_listed_apart_from_missed_ones() {
         (&[(90, 100)], 100, Latest, None, &["run 100"]),
         (&[(95, 115)], 112, Latest, None, &["closed a 100..110/2"]),
         // After an outage, the latest open occurrence runs unless a later open one came due.
-        (
-            &[(150, 300)],
-            200,
-            Latest,
-            None,
-            &["missed 100..130/4", "run 140", "closed a 150..200/6"],
-        ),
-        (
-            &[(150, 190)],
-            200,
-            Latest,
-            None,
-            &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
-        ),
-        (
-            &[(150, 190)],
-            200,
-            Skip,
-            None,
-            &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"],
-        ),
+        (&[(150, 300)], 200, Latest, None, &["missed 100..130/4", "run 140", "closed a 150..200/6"]),
+        (&[(150, 190)], 200, Latest, None, &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"]),
+        (&[(150, 190)], 200, Skip, None, &["missed 100..140/5", "closed a 150..180/4", "run 190", "run 200"]),
         // The last three open occurrences run, before and after the closed time.
         (
             &[(150, 170)],
             200,
             three,
             None,
-            &[
-                "missed 100..130/4",
-                "run 140",
-                "closed a 150..160/2",
-                "run 170",
-                "run 180",
-                "run 190",
-                "run 200",
-            ],
+            &["missed 100..130/4", "run 140", "closed a 150..160/2", "run 170", "run 180", "run 190", "run 200"],
         ),
         (
             &[(110, 120), (130, 140)],
@@ -133,13 +98,7 @@ fn calendar_skipped_occurrences_are_listed_apart_from_missed_ones() {
             ],
         ),
         // Closed occurrences count: the three are 100, 110 and 120.
-        (
-            &[(110, 115)],
-            500,
-            Latest,
-            Some(3),
-            &["missed 100..100/1", "closed a 110..110/1", "run 120"],
-        ),
+        (&[(110, 115)], 500, Latest, Some(3), &["missed 100..100/1", "closed a 110..110/1", "run 120"]),
     ];
     for (closed, now, missed, count, expected) in rows {
         let mut status = status(ScheduleKind::Periodic, t(100), missed_policy(missed));
@@ -176,10 +135,7 @@ fn outdated_calendars_are_reported() {
     let status = status(ScheduleKind::Periodic, t(40 * day), Policy::default());
     let (_, recurrence) = every(10);
     let over = |next| {
-        let status = TaskStatus {
-            next: NextRun::At(t(next)),
-            ..status.clone()
-        };
+        let status = TaskStatus { next: NextRun::At(t(next)), ..status.clone() };
         let ahead =
             crate::explain::NextOccurrenceFacts::compute(&status, &mut Occurrences::new(&recurrence, &calendars));
         let names: Vec<String> = ahead.over.into_iter().map(|(name, _)| name).collect();
@@ -198,10 +154,7 @@ fn one_shot_in_closed_time_is_refused_or_missed() {
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let first = |now, late_ok| first_run(&schedule, &occurrences, &Policy::default(), late_ok, t(now));
     let refused = first(10, false).expect_err("closed").to_string();
-    assert!(
-        refused.contains("calendar \"a\"") && refused.contains("00:01:00"),
-        "{refused}"
-    );
+    assert!(refused.contains("calendar \"a\"") && refused.contains("00:01:00"), "{refused}");
     // It is late, and its new start is open.
     assert_eq!(first(70, true), Ok(NextRun::At(t(70))));
     assert!(first(55, true).is_err());
@@ -236,28 +189,17 @@ fn plan_at_search_limit_decides_one_occurrence() {
     let recurrence = compile(&schedule);
     let none = Calendars::default();
     let now = t(3_000_000_000);
-    for (missed, grace_ms, runs) in [
-        (Latest, 1, 0),
-        (Latest, u64::MAX, 1),
-        (Skip, u64::MAX, 0),
-        (All { max: 1000 }, u64::MAX, 1),
-    ] {
-        let policy = Policy {
-            missed,
-            grace_ms,
-            ..Policy::default()
-        };
+    for (missed, grace_ms, runs) in
+        [(Latest, 1, 0), (Latest, u64::MAX, 1), (Skip, u64::MAX, 0), (All { max: 1000 }, u64::MAX, 1)]
+    {
+        let policy = Policy { missed, grace_ms, ..Policy::default() };
         let status = status(ScheduleKind::Periodic, t(1), policy);
         let mut due = Occurrences::new(&recurrence, &none);
         let item = plan_fire(TaskId(1), &status, &mut due, now).expect("due");
         let steps = due.steps_taken();
         assert!(steps <= crate::schedule::DECISION_STEPS_MAX, "{steps}");
         if due.hit_step_limit() {
-            assert_eq!(
-                (item.runs.len(), item.missed.is_none()),
-                (runs, runs == 1),
-                "{missed:?}"
-            );
+            assert_eq!((item.runs.len(), item.missed.is_none()), (runs, runs == 1), "{missed:?}");
             assert!(matches!(item.next, NextRun::GaveUp { searched_until, .. } if searched_until == t(1)));
         } else {
             assert!(item.missed.is_some() || !item.runs.is_empty());

@@ -67,19 +67,11 @@ impl WorkerRequirements {
 
     /// Whether the worker of a session may take the run.
     pub fn allows_session(&self, session: &Session) -> bool {
-        self.allows_worker(
-            &session.worker,
-            &session.queues,
-            (&session.labels, session.dedicated),
-            &session.namespaces,
-        )
+        self.allows_worker(&session.worker, &session.queues, (&session.labels, session.dedicated), &session.namespaces)
     }
 
     /// Returns how far a worker is from the best one: the preferred labels that it lacks, then whether it is to be avoided.
     pub fn preference_penalty(&self, worker: &str, labels: &BTreeMap<String, String>) -> (usize, bool) {
-        (
-            self.placement.count_missing_preferred(labels),
-            self.avoid.as_deref() == Some(worker),
-        )
+        (self.placement.count_missing_preferred(labels), self.avoid.as_deref() == Some(worker))
     }
 }

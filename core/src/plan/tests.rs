@@ -22,29 +22,17 @@ pub(super) fn t(s: i64) -> Timestamp {
 
 pub(super) fn status(kind: ScheduleKind, cursor: Timestamp, policy: Policy) -> TaskStatus {
     let spec = TaskSpec::new(Schedule::Manual, EncodedAction::default());
-    TaskStatus {
-        state: TaskState::Queued,
-        generation: 4,
-        kind,
-        ..TaskStatus::new(&spec, &policy, NextRun::At(cursor))
-    }
+    TaskStatus { state: TaskState::Queued, generation: 4, kind, ..TaskStatus::new(&spec, &policy, NextRun::At(cursor)) }
 }
 
 pub(super) fn missed_policy(missed: MissedRunPolicy) -> Policy {
-    Policy {
-        missed,
-        ..Policy::default()
-    }
+    Policy { missed, ..Policy::default() }
 }
 
 /// Returns the first and last missed occurrence in seconds, and their number.
 pub(super) fn missed_seconds(item: &FireItem) -> Option<(i64, i64, u64)> {
     let missed = item.missed.as_ref()?;
-    Some((
-        missed.first.as_millis() / 1000,
-        missed.last.as_millis() / 1000,
-        missed.count,
-    ))
+    Some((missed.first.as_millis() / 1000, missed.last.as_millis() / 1000, missed.count))
 }
 
 pub(super) fn compile(schedule: &Schedule) -> Recurrence {
@@ -52,10 +40,7 @@ pub(super) fn compile(schedule: &Schedule) -> Recurrence {
 }
 
 pub(super) fn every(s: u64) -> (Schedule, Recurrence) {
-    let schedule = Schedule::Every {
-        every_ms: s * 1000,
-        anchor: Timestamp::EPOCH,
-    };
+    let schedule = Schedule::Every { every_ms: s * 1000, anchor: Timestamp::EPOCH };
     let recurrence = compile(&schedule);
     (schedule, recurrence)
 }
@@ -84,11 +69,7 @@ fn periodic_tasks_follow_missed_run_policy_after_outage() {
     ];
     for (now, missed, grace, runs, range, next) in rows {
         let runs: Vec<i64> = runs.step_by(10).collect();
-        let policy = Policy {
-            missed,
-            grace_ms: grace * 1000,
-            ..Policy::default()
-        };
+        let policy = Policy { missed, grace_ms: grace * 1000, ..Policy::default() };
         let status = status(ScheduleKind::Periodic, t(cursor), policy);
         let (_, recurrence) = every(10);
         let item = plan_fire(TaskId(1), &status, &recurrence, t(now)).expect("due");
@@ -120,10 +101,7 @@ fn many_due_occurrences_need_several_plans() {
     let mut all = Vec::new();
     let mut rounds = 0;
     while let Some(item) = plan_fire(TaskId(1), &status, &recurrence, t(1150)) {
-        assert!(
-            item.runs.len() <= RUNS_PER_TASK_FIRING_MAX && item.missed.is_none(),
-            "{item:?}"
-        );
+        assert!(item.runs.len() <= RUNS_PER_TASK_FIRING_MAX && item.missed.is_none(), "{item:?}");
         all.extend(seconds(&item.runs));
         status.next = item.next;
         rounds += 1;
@@ -167,21 +145,14 @@ fn first_run_in_the_past_requires_grace_period_or_late_ok() {
     let is_invalid = |result: Result<NextRun, Rejection>| matches!(result, Err(Rejection::Invalid { .. }));
     assert!(is_invalid(first(at(1_000), Policy::default(), false)));
     assert_eq!(first(at(1_000), Policy::default(), true), Ok(NextRun::At(t(10_000))));
-    let strict = Policy {
-        grace_ms: 0,
-        ..Policy::default()
-    };
+    let strict = Policy { grace_ms: 0, ..Policy::default() };
     assert!(is_invalid(first(at(9_999), strict, false)));
     assert_eq!(first(every(30), Policy::default(), false), Ok(NextRun::At(t(10_020))));
 }
 
 #[test]
 fn occurrences_stay_between_not_before_and_until() {
-    let bounds = Bounds {
-        not_before: Some(t(95)),
-        until: Some(t(120)),
-        ..Bounds::default()
-    };
+    let bounds = Bounds { not_before: Some(t(95)), until: Some(t(120)), ..Bounds::default() };
     let recurrence = every(10).1.with_bounds(&bounds);
     assert_eq!(recurrence.first_from(t(0)), NextOccurrence::At(t(100)));
     assert_eq!(recurrence.next_after(t(110)), NextOccurrence::At(t(120)));
@@ -223,10 +194,7 @@ fn count_includes_occurrences_that_do_not_run() {
 #[test]
 fn jitter_is_repeatable_and_keeps_the_order() {
     for (ms, seed) in [(1, 1), (2_000, 2), (9_999, 3), (10_000, 4), (600_000, 5)] {
-        let bounds = Bounds {
-            jitter: Some(Jitter { ms, seed }),
-            ..Bounds::default()
-        };
+        let bounds = Bounds { jitter: Some(Jitter { ms, seed }), ..Bounds::default() };
         let (plain, put_off) = (every(10).1, every(10).1.with_bounds(&bounds));
         let (mut at, mut nominal, mut delays) = (t(-1), t(-1), std::collections::BTreeSet::new());
         for _ in 0..200 {
@@ -240,11 +208,7 @@ fn jitter_is_repeatable_and_keeps_the_order() {
             assert_eq!(put_off.next_after(at.plus_millis(-1)), NextOccurrence::At(at));
             delays.insert(delay);
         }
-        assert!(
-            ms == 1 || delays.len() > 50,
-            "{} different delays of up to {ms}",
-            delays.len()
-        );
+        assert!(ms == 1 || delays.len() > 50, "{} different delays of up to {ms}", delays.len());
     }
 }
 
@@ -256,11 +220,7 @@ fn occurrences_during_a_pause_are_reported_as_missed() {
     let paused_range =
         |status: &TaskStatus, now| super::missed_during_pause(status, &mut Occurrences::new(&recurrence, &none), now);
     assert_eq!(paused_range(&status, t(131)), None, "not paused");
-    status.pause = Some(crate::task::Pause {
-        note: "repairs".into(),
-        until: None,
-        since: t(95),
-    });
+    status.pause = Some(crate::task::Pause { note: "repairs".into(), until: None, since: t(95) });
     let range = paused_range(&status, t(131)).expect("a range");
     assert_eq!((range.first, range.last, range.count), (t(100), t(130), 4));
     assert_eq!(range.reason, "paused: repairs");
@@ -275,11 +235,7 @@ fn a_paused_task_runs_next_after_its_pause() {
     let next = |kind, pause, count| {
         let mut status = status(kind, t(100), Policy::default());
         status.bounds.count = count;
-        status.pause = Some(crate::task::Pause {
-            note: String::new(),
-            until: pause,
-            since: t(95),
-        });
+        status.pause = Some(crate::task::Pause { note: String::new(), until: pause, since: t(95) });
         next_after_pause(&status, &mut Occurrences::new(&recurrence, &none))
     };
     for (kind, until, count, expected) in [
@@ -318,11 +274,7 @@ fn backfill_covers_its_range() {
 #[test]
 fn large_count_is_used_up_exactly_by_a_long_pause() {
     let mut status = status(ScheduleKind::Periodic, t(0), Policy::default());
-    status.pause = Some(crate::task::Pause {
-        note: String::new(),
-        until: None,
-        since: t(0),
-    });
+    status.pause = Some(crate::task::Pause { note: String::new(), until: None, since: t(0) });
     let (recurrence, none) = (every(1).1, Calendars::default());
     for (count, expected) in [
         (Some(20_000), (t(14_999), 15_000, "paused")),
@@ -350,12 +302,7 @@ fn occurrence_at_the_instant_of_a_reschedule_belongs_to_one_schedule() {
     let status = status(ScheduleKind::Periodic, t(100), Policy::default());
     let (recurrence, none) = (every(10).1, Calendars::default());
     let due = |next, now| {
-        let due = due_before_reschedule(
-            &status,
-            &mut Occurrences::new(&recurrence, &none),
-            NextRun::At(next),
-            now,
-        );
+        let due = due_before_reschedule(&status, &mut Occurrences::new(&recurrence, &none), NextRun::At(next), now);
         due.map(|due| (due.range.last, due.range.count))
     };
     assert_eq!(due(t(125), t(120)), Some((t(120), 3)));
@@ -372,12 +319,9 @@ fn due_cursor_is_kept_only_with_the_same_end_in_the_past() {
         spec.bounds.until = until.map(t);
         spec
     };
-    for (old, new, is_kept) in [
-        (Some(300), None, true),
-        (Some(150), Some(150), true),
-        (Some(150), None, false),
-        (None, Some(150), false),
-    ] {
+    for (old, new, is_kept) in
+        [(Some(300), None, true), (Some(150), Some(150), true), (Some(150), None, false), (None, Some(150), false)]
+    {
         let occurrences = Occurrences::new(&recurrence, &none);
         let found = keeps_due_cursor(&status, (&spec(old), &spec(new)), &occurrences, t(200));
         assert_eq!(found, is_kept, "{old:?} to {new:?}");

@@ -20,11 +20,7 @@ fn revisions_are_limited_in_number_and_size() {
             });
             let policy = Box::default();
             let command = match number {
-                1 => Command::Submit {
-                    spec,
-                    policy,
-                    first: NextRun::Never,
-                },
+                1 => Command::Submit { spec, policy, first: NextRun::Never },
                 _ => Command::Update {
                     task: TaskRef::Id(TaskId(1)),
                     generation: number - 1,

@@ -80,11 +80,7 @@ impl WallClockRule {
         } else {
             self.next_with_bysetpos(from, steps)
         }?;
-        if found <= self.end {
-            Ok(found)
-        } else {
-            Err(SearchError::End)
-        }
+        if found <= self.end { Ok(found) } else { Err(SearchError::End) }
     }
 
     fn next_without_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
@@ -108,9 +104,7 @@ impl WallClockRule {
             let (first, end) = self.period_bounds(day);
             let per_day = self.times.len();
             let set_len = self.days.count(first, end) * per_day;
-            if let Some(index) = self
-                .positions
-                .next_kept_index(set_len, self.count_candidates_before(first, from))
+            if let Some(index) = self.positions.next_kept_index(set_len, self.count_candidates_before(first, from))
                 && let Some(found) = self.days.nth_selected_day(first, end, index / per_day)
             {
                 return Ok(found * DAY_S + self.times.nth_second(index % per_day));
@@ -127,11 +121,7 @@ impl WallClockRule {
         }
         // At most one period: the search never evaluates past periods.
         let whole = self.days.count(first, day) * self.times.len();
-        if self.days.contains(day) {
-            whole + self.times.count_before(from.rem_euclid(DAY_S))
-        } else {
-            whole
-        }
+        if self.days.contains(day) { whole + self.times.count_before(from.rem_euclid(DAY_S)) } else { whole }
     }
 
     /// Returns the first day of the period that contains `day`, and the first day after it.
@@ -183,22 +173,14 @@ impl WallClockRule {
         } else {
             self.nth_with_bysetpos(number, steps)
         }?;
-        if found <= self.end {
-            Ok(found)
-        } else {
-            Err(SearchError::End)
-        }
+        if found <= self.end { Ok(found) } else { Err(SearchError::End) }
     }
 
     /// Counts by days, because each day has the same times; skips the times before the start on the first day.
     fn nth_without_bysetpos(&self, number: u64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let first = self.start.div_euclid(DAY_S);
         let on_first = self.next_day(first, steps)? == first;
-        let skipped = if on_first {
-            self.times.count_before(self.start.rem_euclid(DAY_S))
-        } else {
-            0
-        };
+        let skipped = if on_first { self.times.count_before(self.start.rem_euclid(DAY_S)) } else { 0 };
         let index = number - 1 + skipped;
         let day = self.nth_day(index / self.times.len(), steps)?;
         Ok(day * DAY_S + self.times.nth_second(index % self.times.len()))
@@ -218,10 +200,8 @@ impl WallClockRule {
                 steps.consume(self.positions.cost(), day * DAY_S)?;
                 left -= 1;
                 if left == 0 {
-                    let day = self
-                        .days
-                        .nth_selected_day(first, end, index / self.times.len())
-                        .ok_or(SearchError::End)?;
+                    let day =
+                        self.days.nth_selected_day(first, end, index / self.times.len()).ok_or(SearchError::End)?;
                     return Ok(day * DAY_S + self.times.nth_second(index % self.times.len()));
                 }
                 from = index + 1;

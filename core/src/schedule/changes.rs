@@ -81,19 +81,13 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     let gap = after > before;
     // The local times that are skipped or repeated.
     let (first, end) = (change + before.min(after), change + before.max(after));
-    let mut readings: Vec<i64> = set
-        .wall_clock_rules()
-        .flat_map(|wall| local_times_in_range(&wall, first, end))
-        .collect();
+    let mut readings: Vec<i64> =
+        set.wall_clock_rules().flat_map(|wall| local_times_in_range(&wall, first, end)).collect();
     readings.sort_unstable();
     readings.dedup();
     let runs_at = |reading: i64| set.zone().local_to_instant(reading, set.dst());
     readings.retain(|reading| !runs_at(*reading).is_some_and(|at| set.is_excluded(at)));
-    let shown: Vec<String> = readings
-        .iter()
-        .take(LISTED_TIMES_MAX)
-        .map(|at| words::format_time(*at))
-        .collect();
+    let shown: Vec<String> = readings.iter().take(LISTED_TIMES_MAX).map(|at| words::format_time(*at)).collect();
     let (date, runs_at) = (words::format_date(*readings.first()?), runs_at(readings[0]));
     let times = if readings.len() > shown.len() {
         format!("{} and more", shown.join(", "))
@@ -130,12 +124,7 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
         format!("{times} {happen} twice in {zone}; {run} {passes}")
     };
     let at = |second: i64| Timestamp::from_millis(second * 1000);
-    Some(ClockChange {
-        at: at(change),
-        gap,
-        runs_at: runs_at.map(at),
-        text: format!("{date}: {text}"),
-    })
+    Some(ClockChange { at: at(change), gap, runs_at: runs_at.map(at), text: format!("{date}: {text}") })
 }
 
 /// Returns the first occurrences from local second `first` on and before `end`, at most one more than are shown.

@@ -112,21 +112,14 @@ mod tests {
             let date = epoch + chrono::Duration::days(day);
             let year = year_from_day(day);
             assert_eq!(year, i64::from(date.year()), "{date}");
-            assert_eq!(
-                u32::from(weekday_from_day(day)),
-                date.weekday().num_days_from_monday(),
-                "{date}"
-            );
+            assert_eq!(u32::from(weekday_from_day(day)), date.weekday().num_days_from_monday(), "{date}");
             let (month, dom) = month_and_day(is_leap(year), day - year_start(year));
             assert_eq!((u32::from(month), u32::from(dom)), (date.month(), date.day()), "{date}");
             assert_eq!(day_from_date(year, month, dom), Some(day));
             assert_eq!(month_from_day(day), year * 12 + i64::from(month) - 1);
             assert!(month_start(month_from_day(day)) <= day && day < month_start(month_from_day(day) + 1));
         }
-        assert_eq!(
-            [FIRST_DAY, LAST_DAY, LAST_DAY + 1].map(year_from_day),
-            [1, 9999, 10_000]
-        );
+        assert_eq!([FIRST_DAY, LAST_DAY, LAST_DAY + 1].map(year_from_day), [1, 9999, 10_000]);
     }
 
     #[test]
@@ -151,14 +144,7 @@ mod tests {
 
     #[test]
     fn nonexistent_dates_are_rejected() {
-        for (year, month, day) in [
-            (2026, 2, 29),
-            (2026, 4, 31),
-            (2026, 13, 1),
-            (2026, 0, 1),
-            (2026, 1, 0),
-            (0, 1, 1),
-        ] {
+        for (year, month, day) in [(2026, 2, 29), (2026, 4, 31), (2026, 13, 1), (2026, 0, 1), (2026, 1, 0), (0, 1, 1)] {
             assert_eq!(day_from_date(year, month, day), None, "{year}-{month}-{day}");
         }
     }

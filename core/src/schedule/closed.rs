@@ -70,23 +70,16 @@ impl Calendars {
 
     /// Returns the end of the last closed interval of each calendar that has any.
     pub fn last_closed_times(&self) -> impl Iterator<Item = (&str, Timestamp)> {
-        self.named
-            .iter()
-            .filter_map(|(name, closed)| Some((name.as_str(), closed.0.last()?.to)))
+        self.named.iter().filter_map(|(name, closed)| Some((name.as_str(), closed.0.last()?.to)))
     }
 
     /// Returns the first calendar that closes an instant, and its closed interval.
     pub fn closed_interval_at(&self, at: Timestamp) -> Option<(&str, Interval)> {
-        self.named
-            .iter()
-            .find_map(|(name, closed)| Some((name.as_str(), closed.closed_interval_at(at)?)))
+        self.named.iter().find_map(|(name, closed)| Some((name.as_str(), closed.closed_interval_at(at)?)))
     }
 
     /// Returns the start of the first closed interval of any calendar that starts after an instant.
     pub fn next_closed_start(&self, after: Timestamp) -> Option<Timestamp> {
-        self.named
-            .iter()
-            .filter_map(|(_, closed)| closed.next_closed_start(after))
-            .min()
+        self.named.iter().filter_map(|(_, closed)| closed.next_closed_start(after)).min()
     }
 }

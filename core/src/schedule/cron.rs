@@ -53,12 +53,9 @@ impl Cron {
     /// When an expression is malformed, or no year has a matching day.
     pub(super) fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let check = |what, size: usize, most: usize| match size {
-            size if size > most => Err(ScheduleError::TooBig {
-                form: "cron",
-                what,
-                size: size as u64,
-                most: most as u64,
-            }),
+            size if size > most => {
+                Err(ScheduleError::TooBig { form: "cron", what, size: size as u64, most: most as u64 })
+            }
             _ => Ok(()),
         };
         check("the length of the expression in bytes", text.len(), EXPR_BYTES_MAX)?;
@@ -66,12 +63,7 @@ impl Cron {
         let lower = text.trim().to_ascii_lowercase();
         if let Some(duration) = lower.strip_prefix("@every") {
             return parse_duration(duration).map(Cron::Every).map_err(|_| {
-                ScheduleError::invalid(
-                    "cron",
-                    "@every",
-                    duration.trim(),
-                    "a duration, for example \"@every 1h30m\"",
-                )
+                ScheduleError::invalid("cron", "@every", duration.trim(), "a duration, for example \"@every 1h30m\"")
             });
         }
         let each = text.split(';').map(|expr| ExpressionFields::parse(expr, key));
@@ -145,12 +137,7 @@ impl ExpressionFields {
             });
         }
         let fixed_hours = !hours.stepped && times.hours != ALL_HOURS;
-        Ok(Self {
-            days,
-            times,
-            fixed_hours,
-            rule,
-        })
+        Ok(Self { days, times, fixed_hours, rule })
     }
 }
 
@@ -166,36 +153,13 @@ struct Field {
     example: &'static str,
 }
 
-const MONTHS: [&str; 12] = [
-    "jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec",
-];
+const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 8] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
 const TIME_FIELDS: [Field; 3] = [
-    Field {
-        name: "second",
-        least: 0,
-        most: 59,
-        hash_most: 59,
-        names: &[],
-        example: "0 to 59, for example 0 or */10",
-    },
-    Field {
-        name: "minute",
-        least: 0,
-        most: 59,
-        hash_most: 59,
-        names: &[],
-        example: "0 to 59, for example 30 or */5",
-    },
-    Field {
-        name: "hour",
-        least: 0,
-        most: 23,
-        hash_most: 23,
-        names: &[],
-        example: "0 to 23, for example 9 or 8-18",
-    },
+    Field { name: "second", least: 0, most: 59, hash_most: 59, names: &[], example: "0 to 59, for example 0 or */10" },
+    Field { name: "minute", least: 0, most: 59, hash_most: 59, names: &[], example: "0 to 59, for example 30 or */5" },
+    Field { name: "hour", least: 0, most: 23, hash_most: 23, names: &[], example: "0 to 23, for example 9 or 8-18" },
 ];
 const MONTH_DAY: Field = Field {
     name: "day",
@@ -206,14 +170,8 @@ const MONTH_DAY: Field = Field {
     names: &[],
     example: "1 to 31, L, L-3, LW, L-3W or 15W, for example 1,15",
 };
-const MONTH: Field = Field {
-    name: "month",
-    least: 1,
-    most: 12,
-    hash_most: 12,
-    names: &MONTHS,
-    example: "1 to 12 or JAN to DEC",
-};
+const MONTH: Field =
+    Field { name: "month", least: 1, most: 12, hash_most: 12, names: &MONTHS, example: "1 to 12 or JAN to DEC" };
 const WEEKDAY: Field = Field {
     name: "weekday",
     least: 0,
@@ -252,10 +210,7 @@ impl Field {
     fn parse_item(&self, item: &str, key: &str) -> Result<FieldValues, ScheduleError> {
         let bad = || self.invalid(item);
         let (range, step) = match item.split_once('/') {
-            Some((range, step)) => (
-                range,
-                Some(parse_small_number(step).filter(|s| *s > 0).ok_or_else(bad)?),
-            ),
+            Some((range, step)) => (range, Some(parse_small_number(step).filter(|s| *s > 0).ok_or_else(bad)?)),
             None => (item, None),
         };
         if let Some(bounds) = range.strip_prefix('h') {
@@ -267,10 +222,7 @@ impl Field {
         let (first, last) = if wildcard {
             (self.least, most)
         } else if let Some((first, last)) = range.split_once('-') {
-            (
-                self.parse_number(first).ok_or_else(bad)?,
-                self.parse_number(last).ok_or_else(bad)?,
-            )
+            (self.parse_number(first).ok_or_else(bad)?, self.parse_number(last).ok_or_else(bad)?)
         } else {
             let only = self.parse_number(range).ok_or_else(bad)?;
             (only, if step.is_some() { most.max(only) } else { only })
@@ -283,10 +235,7 @@ impl Field {
         } else {
             return Err(bad());
         };
-        Ok(FieldValues {
-            bits,
-            stepped: wildcard,
-        })
+        Ok(FieldValues { bits, stepped: wildcard })
     }
 
     /// Parses the part after an `H`.
@@ -301,10 +250,7 @@ impl Field {
         let size = last.checked_sub(first)? + 1;
         let hash = |among: u8| (stable_hash(key, self.name) % u64::from(among)) as u8;
         Some(match step {
-            None => FieldValues {
-                bits: 1 << (first + hash(size)),
-                stepped: false,
-            },
+            None => FieldValues { bits: 1 << (first + hash(size)), stepped: false },
             Some(step) => FieldValues {
                 bits: range_with_step_to_bitmask(first + hash(step.min(size)), last, step),
                 stepped: bounds.is_empty(),
@@ -343,9 +289,7 @@ fn parse_years(text: &str) -> Result<Option<Years>, ScheduleError> {
         if first > last {
             return Err(bad());
         }
-        (first..=last)
-            .step_by(usize::from(step))
-            .for_each(|year| years.insert(year));
+        (first..=last).step_by(usize::from(step)).for_each(|year| years.insert(year));
     }
     Ok(Some(years))
 }
@@ -358,15 +302,11 @@ fn is_wildcard(text: &str) -> bool {
 
 /// Parses a number of one or two digits.
 fn parse_small_number(text: &str) -> Option<u8> {
-    ((1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit()))
-        .then(|| text.parse().ok())
-        .flatten()
+    ((1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit())).then(|| text.parse().ok()).flatten()
 }
 
 fn range_with_step_to_bitmask(first: u8, last: u8, step: u8) -> u64 {
-    (first..=last)
-        .step_by(usize::from(step))
-        .fold(0, |bits, n| bits | 1 << n)
+    (first..=last).step_by(usize::from(step)).fold(0, |bits, n| bits | 1 << n)
 }
 
 /// Hashes a task's name for a field (FNV-1a, then a mixer). Never change it: every task with an `H` would move.
@@ -395,10 +335,7 @@ pub(super) struct MonthDays {
 
 impl MonthDays {
     fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
-        let mut field = Self {
-            wildcard: is_wildcard(text),
-            ..Self::default()
-        };
+        let mut field = Self { wildcard: is_wildcard(text), ..Self::default() };
         for item in text.split(',') {
             let bad = || MONTH_DAY.invalid(item);
             let item = if item == "wl" { "lw" } else { item };
@@ -457,27 +394,20 @@ pub(super) struct Weekdays {
 
 impl Weekdays {
     fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
-        let mut field = Self {
-            wildcard: is_wildcard(text),
-            ..Self::default()
-        };
+        let mut field = Self { wildcard: is_wildcard(text), ..Self::default() };
         // Cron weeks start on Sunday, ours on Monday.
         let ours = |cron: u8| (cron + 6) % 7;
         for item in text.split(',') {
             let bad = || WEEKDAY.invalid(item);
             if let Some((day, nth)) = item.split_once('#') {
                 let day = WEEKDAY.parse_number(day).ok_or_else(bad)?;
-                let nth = parse_small_number(nth)
-                    .filter(|n| (1..=5).contains(n))
-                    .ok_or_else(bad)?;
+                let nth = parse_small_number(nth).filter(|n| (1..=5).contains(n)).ok_or_else(bad)?;
                 field.nth[usize::from(ours(day))] |= 1 << nth;
             } else if let Some(day) = item.strip_suffix('l') {
                 field.last |= 1 << ours(WEEKDAY.parse_number(day).ok_or_else(bad)?);
             } else {
                 let bits = WEEKDAY.parse_item(item, key)?.bits;
-                (0..=7u8)
-                    .filter(|day| bits & (1 << day) != 0)
-                    .for_each(|day| field.days |= 1 << ours(day));
+                (0..=7u8).filter(|day| bits & (1 << day) != 0).for_each(|day| field.days |= 1 << ours(day));
             }
         }
         Ok(field)
@@ -530,14 +460,8 @@ impl DayRule {
         let is_selected = |day: &i64| {
             let by_day = self.month_days.selects(*day, length, weekday_of);
             let by_weekday = self.weekdays.selects(*day, length, weekday_of(*day));
-            if both {
-                by_day && by_weekday
-            } else {
-                by_day || by_weekday
-            }
+            if both { by_day && by_weekday } else { by_day || by_weekday }
         };
-        (1..=length)
-            .filter(is_selected)
-            .fold(0, |days, day| days | 1 << (day - 1))
+        (1..=length).filter(is_selected).fold(0, |days, day| days | 1 << (day - 1))
     }
 }

@@ -90,9 +90,7 @@ impl DaySet {
             n if n >= 64 => u64::MAX,
             n => (1 << n) - 1,
         };
-        (0..6)
-            .map(|i| (self.0[i as usize] & below(to, i) & !below(from, i)).count_ones())
-            .sum()
+        (0..6).map(|i| (self.0[i as usize] & below(to, i) & !below(from, i)).count_ones()).sum()
     }
 }
 
@@ -113,11 +111,7 @@ impl YearKind {
 
     fn from_index(index: usize) -> Self {
         // Below 7.
-        Self {
-            jan1: (index / 3) as u8,
-            leap: index % 3 == 2,
-            after_leap: index % 3 == 1,
-        }
+        Self { jan1: (index / 3) as u8, leap: index % 3 == 2, after_leap: index % 3 == 1 }
     }
 
     fn index_for_year(year: i64, start: i64) -> usize {
@@ -194,10 +188,7 @@ impl SelectedDaysOfYear {
 
     /// Counts the selected days of the year in `from..to`.
     fn count(&self, from: i64, to: i64) -> u64 {
-        u64::from(
-            self.days
-                .count((from - self.start).clamp(0, 366), (to - self.start).clamp(0, 366)),
-        )
+        u64::from(self.days.count((from - self.start).clamp(0, 366), (to - self.start).clamp(0, 366)))
     }
 }
 
@@ -215,11 +206,7 @@ impl SelectedDays {
                 *days = days.intersection(year);
             }
         }
-        Self {
-            kinds,
-            years: None,
-            easter,
-        }
+        Self { kinds, years: None, easter }
     }
 
     /// Removes the days of all other years.
@@ -242,11 +229,7 @@ impl SelectedDays {
     pub(super) fn contains_every_day(&self) -> bool {
         self.easter.is_empty()
             && self.years.is_none()
-            && self
-                .kinds
-                .iter()
-                .enumerate()
-                .all(|(i, days)| days.count(0, 366) == if i % 3 == 2 { 366 } else { 365 })
+            && self.kinds.iter().enumerate().all(|(i, days)| days.count(0, 366) == if i % 3 == 2 { 366 } else { 365 })
     }
 
     /// Returns the largest number of selected days in a month, or in a year.
@@ -254,11 +237,7 @@ impl SelectedDays {
         let most_of = |(index, days): (usize, &DaySet)| {
             let starts = civil::month_starts(YearKind::from_index(index).leap);
             match months {
-                true => starts
-                    .windows(2)
-                    .map(|w| days.count(i64::from(w[0]), i64::from(w[1])))
-                    .max()
-                    .unwrap_or(0),
+                true => starts.windows(2).map(|w| days.count(i64::from(w[0]), i64::from(w[1]))).max().unwrap_or(0),
                 false => days.count(0, 366),
             }
         };
@@ -301,12 +280,7 @@ impl SelectedDays {
             }
             days = days.intersection(around);
         }
-        SelectedDaysOfYear {
-            number,
-            start,
-            end: start + 365 + i64::from(civil::is_leap(number)),
-            days,
-        }
+        SelectedDaysOfYear { number, start, end: start + 365 + i64::from(civil::is_leap(number)), days }
     }
 
     fn year_after(&self, year: &SelectedDaysOfYear) -> SelectedDaysOfYear {
@@ -345,11 +319,7 @@ impl SelectedDays {
         loop {
             if let Some(found) = year.days.first_day_from(from) {
                 let found = year.start + found;
-                return if found <= last {
-                    Ok(found)
-                } else {
-                    Err(SearchError::End)
-                };
+                return if found <= last { Ok(found) } else { Err(SearchError::End) };
             }
             *year = self.year_after(year);
             from = 0;
@@ -396,9 +366,7 @@ mod tests {
         let days = SelectedDays::new(
             |kind| {
                 let mut set = DaySet::default();
-                (0..kind.day_count())
-                    .filter(|d| kind.weekday(*d) == 2 || d % 61 == 60)
-                    .for_each(|d| set.insert(d));
+                (0..kind.day_count()).filter(|d| kind.weekday(*d) == 2 || d % 61 == 60).for_each(|d| set.insert(d));
                 set
             },
             Vec::new(),
@@ -409,15 +377,9 @@ mod tests {
         assert_eq!(days.count(from, to), each.len() as u64);
         for (number, day) in each.iter().enumerate() {
             assert_eq!(days.nth_selected_day(from, to, number as u64), Some(*day));
-            assert_eq!(
-                days.next_selected_day(*day, to, &mut RemainingSearchSteps::new(1)),
-                Ok(*day)
-            );
+            assert_eq!(days.next_selected_day(*day, to, &mut RemainingSearchSteps::new(1)), Ok(*day));
             let next = each.get(number + 1).copied().ok_or(SearchError::End);
-            assert_eq!(
-                days.next_selected_day(day + 1, to - 1, &mut RemainingSearchSteps::new(9)),
-                next
-            );
+            assert_eq!(days.next_selected_day(day + 1, to - 1, &mut RemainingSearchSteps::new(9)), next);
         }
         assert_eq!(days.nth_selected_day(from, to, each.len() as u64), None);
         let leap_day = days.contains(civil::year_start(2024) + 365);
@@ -428,10 +390,7 @@ mod tests {
     fn all_days_follow_the_length_of_the_year() {
         let all = SelectedDays::new(|_| DaySet::ALL, Vec::new());
         assert!(all.contains_every_day());
-        assert_eq!(
-            all.count(civil::year_start(2023), civil::year_start(2027)),
-            365 + 366 + 365 + 365
-        );
+        assert_eq!(all.count(civil::year_start(2023), civil::year_start(2027)), 365 + 366 + 365 + 365);
         let easter = SelectedDays::new(|_| DaySet::ALL, vec![0, 1]);
         assert!(!easter.contains_every_day() && !easter.is_empty());
         assert_eq!(easter.count(civil::year_start(2023), civil::year_start(2027)), 8);

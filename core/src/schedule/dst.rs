@@ -46,38 +46,14 @@ impl DstPolicy {
     pub const ALL: [(DstPolicy, &str); 11] = [
         (DstPolicy::Shift, "shift"),
         (DstPolicy::Skip, "skip"),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::First),
-            "shift-first",
-        ),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Second),
-            "shift-second",
-        ),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Both),
-            "shift-both",
-        ),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First),
-            "later-first",
-        ),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second),
-            "later-second",
-        ),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both),
-            "later-both",
-        ),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::First),
-            "skip-first",
-        ),
-        (
-            DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second),
-            "skip-second",
-        ),
+        (DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::First), "shift-first"),
+        (DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Second), "shift-second"),
+        (DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Both), "shift-both"),
+        (DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First), "later-first"),
+        (DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second), "later-second"),
+        (DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both), "later-both"),
+        (DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::First), "skip-first"),
+        (DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second), "skip-second"),
         (DstPolicy::FOLLOW_WALL_CLOCK, "skip-both"),
     ];
 

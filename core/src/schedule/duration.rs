@@ -9,23 +9,12 @@ const DURATION_BYTES_MAX: usize = 64;
 const EXPECTED_FORMAT: &str = "a duration such as 500ms, 1s, 90m, 1h30m, 2d, 1w or PT5M";
 
 /// Units from long to short, in milliseconds.
-const UNITS: [(&str, u64); 6] = [
-    ("w", 604_800_000),
-    ("d", 86_400_000),
-    ("h", 3_600_000),
-    ("m", 60_000),
-    ("s", 1_000),
-    ("ms", 1),
-];
+const UNITS: [(&str, u64); 6] =
+    [("w", 604_800_000), ("d", 86_400_000), ("h", 3_600_000), ("m", 60_000), ("s", 1_000), ("ms", 1)];
 
 /// Formats a duration approximately, in the largest unit of which it has at least two: `16 days`.
 pub fn format_approx_duration(ms: u64) -> String {
-    let units = [
-        (86_400_000, "days"),
-        (3_600_000, "hours"),
-        (60_000, "minutes"),
-        (1000, "s"),
-    ];
+    let units = [(86_400_000, "days"), (3_600_000, "hours"), (60_000, "minutes"), (1000, "s")];
     match units.into_iter().find(|(unit, _)| ms >= 2 * unit) {
         Some((unit, name)) => format!("{} {name}", ms / unit),
         None => format!("{ms} ms"),
@@ -64,16 +53,8 @@ fn parse_iso(text: &str) -> Option<u64> {
     if date.is_empty() && time.is_empty() {
         return None;
     }
-    let days = if date.is_empty() {
-        0
-    } else {
-        parse_units(date, &UNITS[..2])?
-    };
-    let rest = if time.is_empty() {
-        0
-    } else {
-        parse_units(time, &UNITS[2..5])?
-    };
+    let days = if date.is_empty() { 0 } else { parse_units(date, &UNITS[..2])? };
+    let rest = if time.is_empty() { 0 } else { parse_units(time, &UNITS[2..5])? };
     days.checked_add(rest)
 }
 
@@ -202,18 +183,7 @@ mod tests {
 
     #[test]
     fn formatted_durations_parse_back() {
-        for ms in [
-            0,
-            1,
-            999,
-            1_000,
-            61_000,
-            3_600_000,
-            5_400_000,
-            90_061_001,
-            172_800_000,
-            u64::MAX,
-        ] {
+        for ms in [0, 1, 999, 1_000, 61_000, 3_600_000, 5_400_000, 90_061_001, 172_800_000, u64::MAX] {
             assert_eq!(parse_duration(&format_duration(ms)), Ok(ms), "{ms}");
         }
         assert_eq!(format_duration(5_400_000), "1h30m");

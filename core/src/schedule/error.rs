@@ -96,11 +96,6 @@ impl ScheduleError {
         value: &str,
         expected: impl Into<String>,
     ) -> Self {
-        Self::Invalid {
-            form,
-            part: part.into(),
-            value: truncate_for_message(value),
-            expected: expected.into(),
-        }
+        Self::Invalid { form, part: part.into(), value: truncate_for_message(value), expected: expected.into() }
     }
 }

@@ -35,26 +35,16 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
         Schedule::At(at) => format!("once, at {}", format_instant(*at)),
         Schedule::In { delay_ms } => format!("once, {} after it is accepted", format_duration(*delay_ms)),
         Schedule::Manual => "only when triggered".to_owned(),
-        Schedule::After {
-            parents,
-            on,
-            each: true,
-        } => {
+        Schedule::After { parents, on, each: true } => {
             let parents: Vec<String> = parents.iter().map(|parent| format!("task {parent}")).collect();
             let how = match on {
                 RequiredOutcome::Success => "that succeeds",
                 RequiredOutcome::Failure => "that fails",
                 RequiredOutcome::Any => "",
             };
-            format!("after each run of {} {how}", format_list(&parents, "or"))
-                .trim_end()
-                .to_owned()
+            format!("after each run of {} {how}", format_list(&parents, "or")).trim_end().to_owned()
         }
-        Schedule::After {
-            parents,
-            on,
-            each: false,
-        } => {
+        Schedule::After { parents, on, each: false } => {
             let parents: Vec<String> = parents.iter().map(|parent| format!("task {parent}")).collect();
             let how = match on {
                 RequiredOutcome::Success => "have succeeded",
@@ -64,11 +54,7 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
             format!("once, when all of these {how}: {}", parents.join(", "))
         }
         Schedule::Before { event, before_ms } => {
-            format!(
-                "once, {} before {}",
-                format_duration(*before_ms),
-                format_instant(*event)
-            )
+            format!("once, {} before {}", format_duration(*before_ms), format_instant(*event))
         }
         Schedule::Every { every_ms, anchor } => describe_interval(*every_ms, *anchor),
         Schedule::Cron { expr, zone, .. } => match Cron::parse(expr, hash_key)? {
@@ -78,21 +64,12 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
                 format!("{}, {zone}", each.join("; and "))
             }
         },
-        Schedule::Rrule {
-            rules,
-            dtstart,
-            rdates,
-            exdates,
-            zone: name,
-            ..
-        } => {
+        Schedule::Rrule { rules, dtstart, rdates, exdates, zone: name, .. } => {
             let zone = Zone::find(name, zones)?;
             let start = to_unix_seconds(*dtstart);
             let local = start + zone.offset_at(start);
-            let each: Result<Vec<String>, ScheduleError> = rules
-                .iter()
-                .map(|rule| Ok(describe_rrule(&RruleParts::parse(rule)?, local, *dtstart)))
-                .collect();
+            let each: Result<Vec<String>, ScheduleError> =
+                rules.iter().map(|rule| Ok(describe_rrule(&RruleParts::parse(rule)?, local, *dtstart))).collect();
             let mut text = each?.join("; and ");
             text.push_str(&describe_dates("and also", rdates));
             text.push_str(&describe_dates("but not", exdates));
@@ -106,11 +83,7 @@ fn describe_cron(fields: &ExpressionFields) -> String {
     let ExpressionFields { rule, times, .. } = fields;
     let when = words::format_times(times.hours, times.minutes, times.seconds);
     let (days, months) = describe_cron_days(rule);
-    let daily = if days.is_empty() && when.starts_with("at") {
-        "every day "
-    } else {
-        ""
-    };
+    let daily = if days.is_empty() && when.starts_with("at") { "every day " } else { "" };
     let years = rule.years.map_or_else(String::new, |years| {
         let years: Vec<i64> = years.iter().collect();
         match years[..] {
@@ -130,11 +103,7 @@ fn format_instant(at: Timestamp) -> String {
 }
 
 fn describe_interval(every_ms: u64, anchor: Timestamp) -> String {
-    format!(
-        "every {}, counted from {}",
-        format_duration(every_ms),
-        format_instant(anchor)
-    )
+    format!("every {}, counted from {}", format_duration(every_ms), format_instant(anchor))
 }
 
 fn describe_dates(how: &str, dates: &[Timestamp]) -> String {
@@ -203,19 +172,13 @@ fn describe_cron_days(rule: &DayRule) -> (String, String) {
         (true, true) => Vec::new(),
         (false, true) => by_day,
         (true, false) => by_weekday,
-        (false, false) if rule.both => vec![format!(
-            "{}, only on {}",
-            format_list(&by_weekday, "or"),
-            format_list(&by_day, "or")
-        )],
+        (false, false) if rule.both => {
+            vec![format!("{}, only on {}", format_list(&by_weekday, "or"), format_list(&by_day, "or"))]
+        }
         // A day needs to match only one of the fields.
         (false, false) => [by_day, by_weekday].concat(),
     };
-    let on = if either.is_empty() {
-        String::new()
-    } else {
-        format!(" on {}", format_list(&either, "or"))
-    };
+    let on = if either.is_empty() { String::new() } else { format!(" on {}", format_list(&either, "or")) };
     let months = match rule.months {
         EVERY_MONTH => String::new(),
         some => format!(" in {}", words::format_months(some)),
@@ -236,10 +199,7 @@ fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String 
     if !parts.positions.is_empty() {
         let positions: Vec<String> = parts.positions.iter().map(|n| format_ordinal(i64::from(*n))).collect();
         let period = unit_name(parts.freq);
-        text.push_str(&format!(
-            ", of these the {} in each {period}",
-            format_list(&positions, "and the")
-        ));
+        text.push_str(&format!(", of these the {} in each {period}", format_list(&positions, "and the")));
     }
     if parts.interval > 1 || implied {
         text.push_str(&format!(", counted from {}", format_instant(dtstart)));
@@ -256,17 +216,10 @@ fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String 
     }
     match parts.until {
         Some(Until::Instant(at)) => {
-            text.push_str(&format!(
-                ", until {}",
-                format_instant(Timestamp::from_millis(at * 1000))
-            ));
+            text.push_str(&format!(", until {}", format_instant(Timestamp::from_millis(at * 1000))));
         }
         Some(Until::Local(at)) => {
-            text.push_str(&format!(
-                ", until {} {} local time",
-                words::format_date(at),
-                words::format_time(at)
-            ));
+            text.push_str(&format!(", until {} {} local time", words::format_date(at), words::format_time(at)));
         }
         None => {}
     }
@@ -296,10 +249,7 @@ fn describe_wall_clock_frequency(parts: &RruleParts, local: i64) -> String {
         or_start(parts.seconds, second % 60),
     );
     let comma = if times.starts_with("every") { "," } else { "" };
-    format!(
-        "{}{comma} {times}",
-        format_interval(parts.interval, unit_name(parts.freq))
-    )
+    format!("{}{comma} {times}", format_interval(parts.interval, unit_name(parts.freq)))
 }
 
 /// Describes the frequency of a rule on absolute time. Also returns whether its minutes or seconds come from the start.
@@ -310,11 +260,8 @@ fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
     let implied = match parts.freq {
         Frequency::Hourly => {
             let given = [(minutes, "minute", parts.minutes), (seconds, "second", parts.seconds)];
-            let given: Vec<String> = given
-                .iter()
-                .filter(|(given, ..)| *given)
-                .map(|(_, unit, mask)| at(unit, *mask))
-                .collect();
+            let given: Vec<String> =
+                given.iter().filter(|(given, ..)| *given).map(|(_, unit, mask)| at(unit, *mask)).collect();
             if !given.is_empty() {
                 text.push_str(&format!(" at {}", given.join(", ")));
             }
@@ -361,10 +308,7 @@ fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
         ));
     }
     if !parts.year_days.is_empty() {
-        filters.push(format!(
-            "on the {} day of the year",
-            format_list(&signed(&parts.year_days), "and")
-        ));
+        filters.push(format!("on the {} day of the year", format_list(&signed(&parts.year_days), "and")));
     }
     if !parts.week_numbers.is_empty() {
         let first = words::WEEKDAYS[usize::from(parts.week_start)];
@@ -372,11 +316,7 @@ fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
         filters.push(format!("in the {weeks} week of the year, weeks beginning on {first}"));
     }
     if !parts.easter.is_empty() {
-        let days: Vec<String> = parts
-            .easter
-            .iter()
-            .map(|offset| describe_easter_offset(*offset))
-            .collect();
+        let days: Vec<String> = parts.easter.iter().map(|offset| describe_easter_offset(*offset)).collect();
         filters.push(format!("on {}", format_list(&days, "and")));
     }
     if filters.is_empty() {
@@ -392,11 +332,7 @@ fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
 
 /// Describes BYDAY.
 fn describe_weekday_filter(parts: &RruleParts) -> String {
-    let of = if parts.freq == Frequency::Yearly && parts.months == 0 {
-        "year"
-    } else {
-        "month"
-    };
+    let of = if parts.freq == Frequency::Yearly && parts.months == 0 { "year" } else { "month" };
     let mut days = Vec::new();
     if parts.weekdays != 0 {
         days.push(words::format_weekdays(parts.weekdays));

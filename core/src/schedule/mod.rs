@@ -192,18 +192,16 @@ impl Recurrence {
             Schedule::At(_) | Schedule::Before { .. } => {
                 RecurrenceKind::Once(schedule.instant().unwrap_or(Timestamp::MAX))
             }
-            Schedule::Every { every_ms, anchor } => RecurrenceKind::Every {
-                every_ms: checked_interval(*every_ms)?,
-                anchor: *anchor,
-            },
+            Schedule::Every { every_ms, anchor } => {
+                RecurrenceKind::Every { every_ms: checked_interval(*every_ms)?, anchor: *anchor }
+            }
             Schedule::Manual | Schedule::After { .. } => RecurrenceKind::Manual,
             Schedule::Cron { expr, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
                 match Cron::parse(expr, hash_key)? {
-                    Cron::Every(every_ms) => RecurrenceKind::Every {
-                        every_ms: checked_interval(every_ms)?,
-                        anchor: Timestamp::EPOCH,
-                    },
+                    Cron::Every(every_ms) => {
+                        RecurrenceKind::Every { every_ms: checked_interval(every_ms)?, anchor: Timestamp::EPOCH }
+                    }
                     Cron::Fields(fields) => {
                         let rules = fields.into_iter().map(|fields| Rule::from_cron(fields, &zone, *dst));
                         let rules = rules.collect();
@@ -211,14 +209,7 @@ impl Recurrence {
                     }
                 }
             }
-            Schedule::Rrule {
-                rules,
-                dtstart,
-                rdates,
-                exdates,
-                zone,
-                dst,
-            } => {
+            Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
                 let zone = Zone::find(zone, zones)?;
                 let rules = compile_rules(rules, *dtstart, &zone, *dst)?;
                 let (rdates, exdates) = (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
@@ -342,10 +333,8 @@ impl Recurrence {
     /// Moves occurrences on closed days to open ones, if the task's bounds ask for it.
     #[must_use]
     pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
-        self.open_days = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty()).then(|| OpenDayPolicy {
-            on_closed: self.on_closed,
-            calendars: Arc::new(calendars.clone()),
-        });
+        self.open_days = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty())
+            .then(|| OpenDayPolicy { on_closed: self.on_closed, calendars: Arc::new(calendars.clone()) });
         self
     }
 
@@ -410,10 +399,7 @@ fn compile_rules(
         });
     }
     check_size("the number of rules", rules.len(), RULES_MAX)?;
-    rules
-        .iter()
-        .map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst))
-        .collect()
+    rules.iter().map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst)).collect()
 }
 
 /// Returns the dates in whole seconds, the resolution of iCalendar.
@@ -424,12 +410,7 @@ fn dates_to_seconds(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>,
 
 fn check_size(what: &'static str, size: usize, most: usize) -> Result<(), ScheduleError> {
     if size > most {
-        return Err(ScheduleError::TooBig {
-            form: "rrule",
-            what,
-            size: size as u64,
-            most: most as u64,
-        });
+        return Err(ScheduleError::TooBig { form: "rrule", what, size: size as u64, most: most as u64 });
     }
     Ok(())
 }
@@ -445,9 +426,7 @@ fn next_rule_set_occurrence(set: &RuleSet, after: Timestamp, steps: &mut Remaini
     match set.next(to_unix_seconds(after) + 1, steps) {
         Ok(second) => NextOccurrence::At(at(second)),
         Err(SearchError::End) => NextOccurrence::Exhausted,
-        Err(SearchError::Budget { until }) => NextOccurrence::GaveUp {
-            searched_until: at(until).max(after),
-        },
+        Err(SearchError::Budget { until }) => NextOccurrence::GaveUp { searched_until: at(until).max(after) },
     }
 }
 
@@ -474,10 +453,7 @@ fn next_multiple(every_ms: i64, anchor: Timestamp, after: Timestamp) -> NextOccu
         return NextOccurrence::At(anchor);
     }
     let steps = after.millis_since(anchor) / every_ms + 1;
-    match steps
-        .checked_mul(every_ms)
-        .and_then(|ms| ms.checked_add(anchor.as_millis()))
-    {
+    match steps.checked_mul(every_ms).and_then(|ms| ms.checked_add(anchor.as_millis())) {
         Some(ms) if ms <= Timestamp::MAX.as_millis() => NextOccurrence::At(Timestamp::from_millis(ms)),
         _ => NextOccurrence::Exhausted,
     }
@@ -508,10 +484,7 @@ impl Schedule {
 
     /// Whether the schedule can have more than one occurrence.
     pub fn is_periodic(&self) -> bool {
-        matches!(
-            self,
-            Schedule::Every { .. } | Schedule::Cron { .. } | Schedule::Rrule { .. }
-        )
+        matches!(self, Schedule::Every { .. } | Schedule::Cron { .. } | Schedule::Rrule { .. })
     }
 }
 
@@ -524,32 +497,16 @@ impl fmt::Display for Schedule {
             Schedule::In { delay_ms } => write!(f, "in {}", format_duration(*delay_ms)),
             Schedule::Every { every_ms, anchor } => {
                 write!(f, "every {}", format_duration(*every_ms))?;
-                if *anchor == Timestamp::EPOCH {
-                    Ok(())
-                } else {
-                    write!(f, " from {anchor}")
-                }
+                if *anchor == Timestamp::EPOCH { Ok(()) } else { write!(f, " from {anchor}") }
             }
             Schedule::Cron { expr, zone, dst } => {
                 write!(f, "cron {}", expr.split_whitespace().collect::<Vec<_>>().join(" "))?;
                 write_zone(f, zone, *dst)
             }
-            Schedule::Rrule {
-                rules,
-                dtstart,
-                rdates,
-                exdates,
-                zone,
-                dst,
-            } => {
+            Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
                 f.write_str("rrule ")?;
                 for (i, rule) in rules.iter().enumerate() {
-                    write!(
-                        f,
-                        "{}{}",
-                        if i == 0 { "" } else { " + " },
-                        rule.trim().trim_start_matches("RRULE:")
-                    )?;
+                    write!(f, "{}{}", if i == 0 { "" } else { " + " }, rule.trim().trim_start_matches("RRULE:"))?;
                 }
                 write!(f, " from {dtstart}")?;
                 if !rdates.is_empty() {

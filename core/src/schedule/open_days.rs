@@ -29,11 +29,7 @@ impl Recurrence {
         let (Some(open_days), RecurrenceKind::Rules(set)) = (&self.open_days, &self.kind) else {
             return self.next_unadjusted_after(after, budget);
         };
-        let days = OpenDayFinder {
-            zone: set.zone(),
-            dst: set.dst(),
-            calendars: &open_days.calendars,
-        };
+        let days = OpenDayFinder { zone: set.zone(), dst: set.dst(), calendars: &open_days.calendars };
         let is_before = open_days.on_closed == ClosedTimePolicy::Before;
         // Occurrences that move back start after `after`. Those that move forward can start before the closed days around `after`.
         let mut from = if is_before { after } else { days.search_start(after) };

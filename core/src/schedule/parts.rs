@@ -79,10 +79,7 @@ impl RruleParts {
                 None => return Err(invalid("part", piece, "NAME=VALUE, for example FREQ=DAILY")),
             };
             if pairs.iter().any(|(seen, _)| *seen == name) {
-                return Err(contradiction_error(
-                    format!("{name} is given twice"),
-                    "give all its values in one list",
-                ));
+                return Err(contradiction_error(format!("{name} is given twice"), "give all its values in one list"));
             }
             pairs.push((name, value));
         }
@@ -133,11 +130,7 @@ impl RruleParts {
             "BYMONTH" => self.months = parse_mask(name, value, 1, 12)? as u16,
             "BYMONTHDAY" => {
                 for day in parse_list(name, value, 31, false)? {
-                    let mask = if day > 0 {
-                        &mut self.month_days
-                    } else {
-                        &mut self.month_days_back
-                    };
+                    let mask = if day > 0 { &mut self.month_days } else { &mut self.month_days_back };
                     *mask |= 1 << day.unsigned_abs();
                 }
             }
@@ -171,13 +164,8 @@ impl RruleParts {
                 self.weekdays |= 1 << weekday;
                 continue;
             }
-            let nth = (parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53)).ok_or_else(|| {
-                invalid(
-                    "BYDAY",
-                    item,
-                    "an ordinal of -53 to 53 without 0, for example 2MO or -1FR",
-                )
-            })?;
+            let nth = (parse_signed(ordinal).filter(|n| *n != 0 && n.abs() <= 53))
+                .ok_or_else(|| invalid("BYDAY", item, "an ordinal of -53 to 53 without 0, for example 2MO or -1FR"))?;
             if self.freq > Frequency::Monthly {
                 return Err(contradiction_error(
                     format!("BYDAY={item} has an ordinal, which only MONTHLY and YEARLY rules count"),
@@ -195,10 +183,7 @@ impl RruleParts {
 
     fn check(self) -> Result<Self, ScheduleError> {
         if self.count.is_some() && self.until.is_some() {
-            return Err(contradiction_error(
-                "COUNT and UNTIL exclude each other".to_owned(),
-                "give one of them",
-            ));
+            return Err(contradiction_error("COUNT and UNTIL exclude each other".to_owned(), "give one of them"));
         }
         Ok(self)
     }
@@ -214,11 +199,7 @@ fn invalid(part: &str, value: &str, expected: impl Into<String>) -> ScheduleErro
 }
 
 fn contradiction_error(what: String, instead: impl Into<String>) -> ScheduleError {
-    ScheduleError::Contradiction {
-        form: "rrule",
-        what,
-        instead: instead.into(),
-    }
+    ScheduleError::Contradiction { form: "rrule", what, instead: instead.into() }
 }
 
 /// Parses a weekday without an ordinal. Monday is 0.
@@ -232,18 +213,10 @@ fn parse_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
 
 /// Parses a number from 1 to `most`.
 fn parse_number(part: &str, value: &str, most: u64) -> Result<u64, ScheduleError> {
-    let number = value
-        .bytes()
-        .all(|b| b.is_ascii_digit())
-        .then(|| value.parse::<u64>().ok())
-        .flatten();
-    number.filter(|n| (1..=most).contains(n)).ok_or_else(|| {
-        invalid(
-            part,
-            value,
-            format!("a whole number of 1 to {most}, for example {part}=2"),
-        )
-    })
+    let number = value.bytes().all(|b| b.is_ascii_digit()).then(|| value.parse::<u64>().ok()).flatten();
+    number
+        .filter(|n| (1..=most).contains(n))
+        .ok_or_else(|| invalid(part, value, format!("a whole number of 1 to {most}, for example {part}=2")))
 }
 
 /// Parses a whole number with an optional sign.
@@ -257,16 +230,10 @@ fn parse_signed(text: &str) -> Option<i64> {
 fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>, ScheduleError> {
     let mut list = Vec::new();
     for item in value.split(',').map(str::trim) {
-        let number = parse_signed(item)
-            .filter(|n| n.abs() <= most && (zero || *n != 0))
-            .ok_or_else(|| {
-                let without = if zero { "" } else { " without 0" };
-                invalid(
-                    part,
-                    item,
-                    format!("numbers of -{most} to {most}{without}, for example {part}=1,-1"),
-                )
-            })?;
+        let number = parse_signed(item).filter(|n| n.abs() <= most && (zero || *n != 0)).ok_or_else(|| {
+            let without = if zero { "" } else { " without 0" };
+            invalid(part, item, format!("numbers of -{most} to {most}{without}, for example {part}=1,-1"))
+        })?;
         // At most 366 in size.
         list.push(number as i16);
     }
@@ -279,28 +246,16 @@ fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>
 fn parse_mask(part: &str, value: &str, least: i64, most: i64) -> Result<u64, ScheduleError> {
     let mut mask = 0u64;
     for item in value.split(',').map(str::trim) {
-        let number = parse_signed(item)
-            .filter(|n| (least..=most).contains(n))
-            .ok_or_else(|| {
-                invalid(
-                    part,
-                    item,
-                    format!("numbers of {least} to {most}, for example {part}={least},{most}"),
-                )
-            })?;
+        let number = parse_signed(item).filter(|n| (least..=most).contains(n)).ok_or_else(|| {
+            invalid(part, item, format!("numbers of {least} to {most}, for example {part}={least},{most}"))
+        })?;
         mask |= 1 << number;
     }
     Ok(mask)
 }
 
 fn parse_until(value: &str) -> Result<Until, ScheduleError> {
-    let bad = || {
-        invalid(
-            "UNTIL",
-            value,
-            "20261231T235959Z, 20261231T235959 (local time) or 20261231 (its midnight)",
-        )
-    };
+    let bad = || invalid("UNTIL", value, "20261231T235959Z, 20261231T235959 (local time) or 20261231 (its midnight)");
     let (text, utc) = match value.strip_suffix('Z') {
         Some(text) => (text, true),
         None => (value, false),
@@ -322,13 +277,6 @@ fn parse_until(value: &str) -> Result<Until, ScheduleError> {
         }
         _ => None,
     };
-    let local = date()
-        .zip(time())
-        .map(|(day, second)| day * DAY_S + second)
-        .ok_or_else(bad)?;
-    Ok(if utc {
-        Until::Instant(local)
-    } else {
-        Until::Local(local)
-    })
+    let local = date().zip(time()).map(|(day, second)| day * DAY_S + second).ok_or_else(bad)?;
+    Ok(if utc { Until::Instant(local) } else { Until::Local(local) })
 }

@@ -30,11 +30,7 @@ impl BySetPositions {
             distance if *position > 0 => Some(distance - 1),
             distance => len.checked_sub(distance),
         };
-        self.0
-            .iter()
-            .filter_map(index)
-            .filter(|i| (from..len).contains(i))
-            .min()
+        self.0.iter().filter_map(index).filter(|i| (from..len).contains(i)).min()
     }
 
     /// Whether nothing is kept in any period of up to `days` days with `per_day` members each.
@@ -66,19 +62,11 @@ mod tests {
     fn positions_beyond_the_period_length_are_ignored() {
         let all = BySetPositions::default();
         assert_eq!(
-            (
-                all.next_kept_index(3, 0),
-                all.next_kept_index(3, 2),
-                all.next_kept_index(3, 3),
-                all.count(7)
-            ),
+            (all.next_kept_index(3, 0), all.next_kept_index(3, 2), all.next_kept_index(3, 3), all.count(7)),
             (Some(0), Some(2), None, 7)
         );
         let some = BySetPositions::new(vec![-1, 2, -4, 9]);
-        assert_eq!(
-            [0, 1, 2, 4].map(|from| some.next_kept_index(4, from)),
-            [Some(0), Some(1), Some(3), None]
-        );
+        assert_eq!([0, 1, 2, 4].map(|from| some.next_kept_index(4, from)), [Some(0), Some(1), Some(3), None]);
         assert_eq!([4, 1, 2, 0, 10].map(|length| some.count(length)), [3, 1, 1, 0, 4]);
     }
 }

@@ -83,9 +83,7 @@ impl Rule {
             DstPolicy::Exactly(..) => dst != DstPolicy::FOLLOW_WALL_CLOCK,
         };
         // No offset exceeds a day.
-        let end = days
-            .end_of_last_selected_year()
-            .map_or(i64::MAX, |last| (last + 2) * DAY_S);
+        let end = days.end_of_last_selected_year().map_or(i64::MAX, |last| (last + 2) * DAY_S);
         let begin = super::civil::FIRST_DAY * DAY_S;
         let engine = if on_wall_clock {
             RuleKind::Wall(WallClockRule {
@@ -107,11 +105,7 @@ impl Rule {
                 (begin, begin),
             ))
         };
-        Self {
-            engine,
-            begin,
-            end: zone.last_instant().min(end),
-        }
+        Self { engine, begin, end: zone.last_instant().min(end) }
     }
 
     /// Returns the first occurrence at or after instant `from`.
@@ -148,31 +142,25 @@ impl Rule {
                 Ok(found) => Ok(Some(found)),
                 Err(SearchError::End) => Ok(None),
                 // No offset exceeds a day, so a search that continues from there misses nothing.
-                Err(SearchError::Budget { until }) if !zone.is_utc() => Err(SearchError::Budget {
-                    until: (until - DAY_S).max(from - 1),
-                }),
+                Err(SearchError::Budget { until }) if !zone.is_utc() => {
+                    Err(SearchError::Budget { until: (until - DAY_S).max(from - 1) })
+                }
                 Err(miss) => Err(miss),
             };
             let (first, end) = stretch.local_range(from, dst.repeated_time_policy());
             let regular = next(first)?.filter(|local| *local < end);
             let skipped = match (stretch.start, dst.skipped_time_policy()) {
                 (Some((change, before)), SkippedTimePolicy::Shift) if before < stretch.offset && from == change => {
-                    next(change + before)?
-                        .filter(|local| *local < change + stretch.offset)
-                        .map(|_| change)
+                    next(change + before)?.filter(|local| *local < change + stretch.offset).map(|_| change)
                 }
-                (Some((change, before)), SkippedTimePolicy::Later) if before < stretch.offset => next(from + before)?
-                    .filter(|local| *local < change + stretch.offset)
-                    .map(|local| local - before),
+                (Some((change, before)), SkippedTimePolicy::Later) if before < stretch.offset => {
+                    next(from + before)?.filter(|local| *local < change + stretch.offset).map(|local| local - before)
+                }
                 _ => None,
             };
             let regular = regular.map(|local| local - stretch.offset);
             if let Some(found) = regular.into_iter().chain(skipped).min() {
-                return if found <= self.end {
-                    Ok(found)
-                } else {
-                    Err(SearchError::End)
-                };
+                return if found <= self.end { Ok(found) } else { Err(SearchError::End) };
             }
             let Some((change, offset)) = stretch.end else {
                 return Err(SearchError::End);
@@ -190,11 +178,9 @@ impl Rule {
     fn reject_impossible_rule(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         let (days, keeps_none, misses) = match &self.engine {
             RuleKind::Wall(calendar) => (&calendar.days, calendar.bysetpos_excludes_all(), false),
-            RuleKind::Absolute(slots) => (
-                slots.days(),
-                slots.bysetpos_excludes_all(),
-                zone.is_utc() && slots.never_reaches_selected_weekdays(),
-            ),
+            RuleKind::Absolute(slots) => {
+                (slots.days(), slots.bysetpos_excludes_all(), zone.is_utc() && slots.never_reaches_selected_weekdays())
+            }
         };
         let why = if days.is_empty() {
             "no year has a day that satisfies all its parts, like 30 February"
@@ -205,11 +191,7 @@ impl Rule {
         } else {
             return Ok(());
         };
-        Err(ScheduleError::Impossible {
-            form: "rrule",
-            rule: truncate_for_message(text),
-            why: why.to_owned(),
-        })
+        Err(ScheduleError::Impossible { form: "rrule", rule: truncate_for_message(text), why: why.to_owned() })
     }
 
     /// Rejects a rule without any occurrence.
@@ -326,10 +308,7 @@ fn compile_days(parts: &RruleParts) -> SelectedDays {
 /// contradictions in the rule and makes searches shorter.
 fn days_on_weekday(parts: &RruleParts, local: i64) -> SelectedDays {
     let weekday = super::civil::weekday_from_day(local.div_euclid(DAY_S));
-    let on_it = RruleParts {
-        weekdays: 1 << weekday,
-        ..RruleParts::with_freq(Frequency::Daily)
-    };
+    let on_it = RruleParts { weekdays: 1 << weekday, ..RruleParts::with_freq(Frequency::Daily) };
     let days = |kind| yearly::matching_days(parts, kind).intersection(yearly::matching_days(&on_it, kind));
     SelectedDays::new(days, parts.easter.clone())
 }
@@ -346,9 +325,7 @@ fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
         period: match parts.freq {
             Frequency::Yearly => Period::Year,
             Frequency::Monthly => Period::Month,
-            Frequency::Weekly => Period::Week {
-                start: parts.week_start,
-            },
+            Frequency::Weekly => Period::Week { start: parts.week_start },
             _ => Period::Day,
         },
         interval: parts.interval,
@@ -388,19 +365,11 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
         SlotLength::Hour => mask_or_default_bit(parts.seconds, local.rem_euclid(60)),
         SlotLength::Minute | SlotLength::Second => all(parts.seconds),
     };
-    let times = TimesOfDay {
-        hours,
-        minutes: all(parts.minutes),
-        seconds,
-    };
+    let times = TimesOfDay { hours, minutes: all(parts.minutes), seconds };
     let positions = BySetPositions::new(parts.positions.clone());
     // In other zones, an offset change can lead to another weekday.
     let weekly = zone.is_utc() && interval * unit.seconds() % (7 * DAY_S) == 0;
-    let days = if weekly {
-        days_on_weekday(parts, local)
-    } else {
-        compile_days(parts)
-    };
+    let days = if weekly { days_on_weekday(parts, local) } else { compile_days(parts) };
     AbsoluteRule::new(unit, interval, days, times, positions, (begin, local))
 }
 
@@ -440,13 +409,7 @@ impl RuleSet {
             dates.dedup();
             dates
         };
-        Self {
-            rules,
-            rdates: sorted(rdates),
-            exdates: sorted(exdates),
-            zone,
-            dst,
-        }
+        Self { rules, rdates: sorted(rdates), exdates: sorted(exdates), zone, dst }
     }
 
     /// Returns the zone of all rules.
@@ -467,11 +430,7 @@ impl RuleSet {
     /// Returns the wall-clock rules.
     pub(super) fn wall_clock_rules(&self) -> impl Iterator<Item = LocalTimeRule<'_>> {
         self.rules.iter().filter_map(|rule| match &rule.engine {
-            RuleKind::Wall(calendar) => Some(LocalTimeRule {
-                calendar,
-                rule,
-                zone: &self.zone,
-            }),
+            RuleKind::Wall(calendar) => Some(LocalTimeRule { calendar, rule, zone: &self.zone }),
             RuleKind::Absolute(_) => None,
         })
     }
@@ -491,10 +450,7 @@ impl RuleSet {
 
     /// Returns the first occurrence at or after `from`, before EXDATEs are applied.
     fn next_ignoring_exdates(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let mut earliest = self
-            .rdates
-            .get(self.rdates.partition_point(|date| *date < from))
-            .copied();
+        let mut earliest = self.rdates.get(self.rdates.partition_point(|date| *date < from)).copied();
         let mut unsearched = None;
         for rule in &self.rules {
             match rule.next(from, &self.zone, self.dst, steps) {

@@ -61,9 +61,7 @@ fn selected_days_and_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zon
             let has_others = days.back != 0 || days.nearest != 0 || days.nearest_back != 0;
             (is_only_by_day && !has_others).then_some((days.days, rule.months))
         }
-        Schedule::Rrule {
-            rules, dtstart, zone, ..
-        } => {
+        Schedule::Rrule { rules, dtstart, zone, .. } => {
             let [rule] = &rules[..] else {
                 return None;
             };

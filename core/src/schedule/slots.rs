@@ -77,42 +77,12 @@ impl AbsoluteRule {
         (start, local_start): (i64, i64),
     ) -> Self {
         let (filter, expand) = match unit {
-            SlotLength::Hour => (
-                TimesOfDay {
-                    minutes: 1,
-                    seconds: 1,
-                    ..times
-                },
-                TimesOfDay { hours: 1, ..times },
-            ),
-            SlotLength::Minute => (
-                TimesOfDay { seconds: 1, ..times },
-                TimesOfDay {
-                    hours: 1,
-                    minutes: 1,
-                    ..times
-                },
-            ),
-            SlotLength::Second => (
-                times,
-                TimesOfDay {
-                    hours: 1,
-                    minutes: 1,
-                    seconds: 1,
-                },
-            ),
+            SlotLength::Hour => (TimesOfDay { minutes: 1, seconds: 1, ..times }, TimesOfDay { hours: 1, ..times }),
+            SlotLength::Minute => (TimesOfDay { seconds: 1, ..times }, TimesOfDay { hours: 1, minutes: 1, ..times }),
+            SlotLength::Second => (times, TimesOfDay { hours: 1, minutes: 1, seconds: 1 }),
         };
         let origin = start - local_start.rem_euclid(unit.seconds());
-        Self {
-            unit,
-            grid: SlotGrid::new(interval, unit, filter),
-            days,
-            filter,
-            expand,
-            positions,
-            origin,
-            start,
-        }
+        Self { unit, grid: SlotGrid::new(interval, unit, filter), days, filter, expand, positions, origin, start }
     }
 
     /// Returns the selected days.
@@ -142,15 +112,8 @@ impl AbsoluteRule {
             }
             let offset = zone.offset_at(from);
             let change = zone.next_change(from);
-            let to = change
-                .unwrap_or(i64::MAX)
-                .min(end.saturating_add(1))
-                .saturating_add(offset);
-            let mut stretch = LocalTimeRange {
-                from: from + offset,
-                to,
-                offset,
-            };
+            let to = change.unwrap_or(i64::MAX).min(end.saturating_add(1)).saturating_add(offset);
+            let mut stretch = LocalTimeRange { from: from + offset, to, offset };
             let missed = loop {
                 match self.next_in_range(stretch, steps) {
                     Ok(found) if left == 1 => return Ok(found - offset),
@@ -174,9 +137,7 @@ impl AbsoluteRule {
     /// Returns the first occurrence in a stretch, as a local second.
     fn next_in_range(&self, stretch: LocalTimeRange, steps: &mut RemainingSearchSteps) -> SearchResult {
         let size = self.unit.seconds();
-        let phase = (self.origin + stretch.offset)
-            .div_euclid(size)
-            .rem_euclid(self.grid.interval);
+        let phase = (self.origin + stretch.offset).div_euclid(size).rem_euclid(self.grid.interval);
         if !self.grid.can_pass_filter(phase) || self.bysetpos_excludes_all() {
             return Err(SearchError::End);
         }
@@ -223,11 +184,7 @@ impl AbsoluteRule {
 
     /// Returns the first occurrence at or after `from` in the slot that starts at `slot`.
     fn next_in_slot(&self, slot: i64, from: i64) -> Option<i64> {
-        let rank = if from <= slot {
-            0
-        } else {
-            self.expand.count_before(from - slot)
-        };
+        let rank = if from <= slot { 0 } else { self.expand.count_before(from - slot) };
         let index = self.positions.next_kept_index(self.expand.len(), rank)?;
         Some(slot + self.expand.nth_second(index))
     }
@@ -280,11 +237,7 @@ impl AbsoluteRule {
         if let Some(found) = self.nth_unfiltered(number) {
             return if found <= end { Ok(found) } else { Err(SearchError::End) };
         }
-        let (from, counted) = zone
-            .is_utc()
-            .then(|| self.skip_days(number, steps))
-            .flatten()
-            .unwrap_or((self.start, 0));
+        let (from, counted) = zone.is_utc().then(|| self.skip_days(number, steps)).flatten().unwrap_or((self.start, 0));
         self.nth_from(from, number - counted, end, zone, steps)
     }
 
@@ -295,9 +248,7 @@ impl AbsoluteRule {
             && self.days.contains_every_day()
             && self.positions.count(1) == 1;
         // A saturated result is beyond every search limit.
-        let distance = i64::try_from(number - 1)
-            .unwrap_or(i64::MAX)
-            .saturating_mul(self.grid.interval);
+        let distance = i64::try_from(number - 1).unwrap_or(i64::MAX).saturating_mul(self.grid.interval);
         plain.then_some(self.start.saturating_add(distance))
     }
 
@@ -311,12 +262,9 @@ impl AbsoluteRule {
         }
         let phase = self.origin.div_euclid(self.unit.seconds()).rem_euclid(interval);
         let passing = |from: i64| {
-            let seconds = (phase..slots)
-                .step_by(interval.unsigned_abs() as usize)
-                .map(|slot| slot * self.unit.seconds());
-            seconds
-                .filter(|s| *s >= from && self.filter.next(*s) == Some(*s))
-                .count() as u64
+            let seconds =
+                (phase..slots).step_by(interval.unsigned_abs() as usize).map(|slot| slot * self.unit.seconds());
+            seconds.filter(|s| *s >= from && self.filter.next(*s) == Some(*s)).count() as u64
         };
         let per_slot = self.positions.count(self.expand.len());
         let per_day = passing(0) * per_slot;
@@ -399,14 +347,7 @@ impl SlotGrid {
             }
         }
         let inverse = modular_inverse(interval / divisor, slots / divisor);
-        Self {
-            interval,
-            slots,
-            divisor,
-            remainders,
-            members,
-            inverse,
-        }
+        Self { interval, slots, divisor, remainders, members, inverse }
     }
 
     /// Returns the cost of a step of the search.

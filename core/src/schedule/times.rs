@@ -18,11 +18,8 @@ pub(super) const ALL_MINUTES_OR_SECONDS: u64 = (1 << 60) - 1;
 
 impl TimesOfDay {
     /// Every second of the day.
-    pub(super) const ALL: Self = Self {
-        hours: ALL_HOURS,
-        minutes: ALL_MINUTES_OR_SECONDS,
-        seconds: ALL_MINUTES_OR_SECONDS,
-    };
+    pub(super) const ALL: Self =
+        Self { hours: ALL_HOURS, minutes: ALL_MINUTES_OR_SECONDS, seconds: ALL_MINUTES_OR_SECONDS };
 
     /// Returns the number of seconds in the set.
     pub(super) fn len(&self) -> u64 {
@@ -53,11 +50,7 @@ impl TimesOfDay {
             }
         }
         let found = next_set_bit(u64::from(self.hours), hour + 1)?;
-        Some(from_hms(
-            found,
-            self.minutes.trailing_zeros(),
-            self.seconds.trailing_zeros(),
-        ))
+        Some(from_hms(found, self.minutes.trailing_zeros(), self.seconds.trailing_zeros()))
     }
 
     /// Returns the number of seconds in the set before `second`, which may be the end of the day.
@@ -122,11 +115,7 @@ mod tests {
 
     #[test]
     fn time_set_queries_match_a_second_by_second_loop() {
-        let times = |hours, minutes, seconds| TimesOfDay {
-            hours,
-            minutes,
-            seconds,
-        };
+        let times = |hours, minutes, seconds| TimesOfDay { hours, minutes, seconds };
         for times in [
             TimesOfDay::ALL,
             times(1 << 23, 1 << 59, 1 << 59),

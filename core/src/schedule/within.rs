@@ -26,10 +26,7 @@ pub(super) struct SearchStepBudget {
 
 impl SearchStepBudget {
     pub(super) fn new(steps: u32) -> Self {
-        Self {
-            left: Cell::new(steps),
-            incomplete: Cell::new(false),
-        }
+        Self { left: Cell::new(steps), incomplete: Cell::new(false) }
     }
 
     /// Returns the budget for a single question, such as the next occurrence.
@@ -42,9 +39,7 @@ impl SearchStepBudget {
     pub(super) fn steps_for_next_search(&self) -> Option<RemainingSearchSteps> {
         match self.left.get() {
             0 => None,
-            left => Some(RemainingSearchSteps::new(
-                left.min(RemainingSearchSteps::PER_SEARCH_MAX),
-            )),
+            left => Some(RemainingSearchSteps::new(left.min(RemainingSearchSteps::PER_SEARCH_MAX))),
         }
     }
 
@@ -160,15 +155,11 @@ impl<'a> Occurrences<'a> {
         let reach = at.plus_millis(self.jitter_ms().max(1));
         let next = self.recurrence.next_on_open_day_after(at, &self.budget).at();
         let to = next.map_or(reach, |next| next.min(reach));
-        LOOK_BACK_MS
-            .into_iter()
-            .find_map(|ms| self.latest_allowed_by_calendars_in(at.plus_millis(-ms), to))
+        LOOK_BACK_MS.into_iter().find_map(|ms| self.latest_allowed_by_calendars_in(at.plus_millis(-ms), to))
     }
 
     fn jitter_ms(&self) -> i64 {
-        self.recurrence
-            .jitter
-            .map_or(0, |jitter| i64::try_from(jitter.ms).unwrap_or(i64::MAX))
+        self.recurrence.jitter.map_or(0, |jitter| i64::try_from(jitter.ms).unwrap_or(i64::MAX))
     }
 
     /// Counts the occurrences in `from..to`, on open or closed times. Also returns whether the count is complete: it stops at `most`, and

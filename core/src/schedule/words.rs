@@ -4,15 +4,7 @@ use super::civil::{self, DAY_S};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};
 
 /// Names of the weekdays, from Monday.
-pub(super) const WEEKDAYS: [&str; 7] = [
-    "Monday",
-    "Tuesday",
-    "Wednesday",
-    "Thursday",
-    "Friday",
-    "Saturday",
-    "Sunday",
-];
+pub(super) const WEEKDAYS: [&str; 7] = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
 /// Names of the months, from January.
 pub(super) const MONTHS: [&str; 12] = [
     "January",
@@ -116,11 +108,7 @@ fn uniform_step(mask: u64) -> Option<u32> {
 pub(super) fn format_times(hours: u32, minutes: u64, seconds: u64) -> String {
     if hours == ALL_HOURS {
         let within = format_minutes_and_seconds(minutes, seconds);
-        return if within.starts_with("every") {
-            within
-        } else {
-            format!("every hour {within}")
-        };
+        return if within.starts_with("every") { within } else { format!("every hour {within}") };
     }
     if hours.count_ones() * minutes.count_ones() * seconds.count_ones() <= LISTED_TIMES_MAX {
         let each = |bits: u64| (0..60u32).filter(move |n| bits >> n & 1 == 1);
@@ -135,11 +123,7 @@ pub(super) fn format_times(hours: u32, minutes: u64, seconds: u64) -> String {
         }
         return format!("at {}", format_list(&times, "and"));
     }
-    format!(
-        "{} in {}",
-        format_minutes_and_seconds(minutes, seconds),
-        format_unit_values("hour", u64::from(hours))
-    )
+    format!("{} in {}", format_minutes_and_seconds(minutes, seconds), format_unit_values("hour", u64::from(hours)))
 }
 
 /// Formats the minutes and seconds of each hour.

@@ -34,9 +34,7 @@ pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
 /// Returns the days that pass the test.
 fn days_where(kind: YearKind, test: impl Fn(i64) -> bool) -> DaySet {
     let mut days = DaySet::default();
-    (0..kind.day_count())
-        .filter(|day| test(*day))
-        .for_each(|day| days.insert(day));
+    (0..kind.day_count()).filter(|day| test(*day)).for_each(|day| days.insert(day));
     days
 }
 
@@ -77,11 +75,7 @@ fn days_by_month_day(parts: &RruleParts, kind: YearKind) -> DaySet {
 fn days_by_year_day(parts: &RruleParts, kind: YearKind) -> DaySet {
     let mut days = DaySet::default();
     for number in parts.year_days.iter().map(|number| i64::from(*number)) {
-        let day = if number > 0 {
-            number - 1
-        } else {
-            kind.day_count() + number
-        };
+        let day = if number > 0 { number - 1 } else { kind.day_count() + number };
         if day < kind.day_count() {
             days.insert(day);
         }
@@ -137,25 +131,13 @@ impl Weeks {
         } else {
             (first_start, kind.day_count() - first_start)
         };
-        Self {
-            first,
-            first_start,
-            count: days / 7 + days % 7 / 4,
-        }
+        Self { first, first_start, count: days / 7 + days % 7 / 4 }
     }
 
     /// Returns the first day of a week. For week 1, returns its first day in this year.
     fn start(&self, number: i64) -> i64 {
-        let shifted = if self.first != self.first_start {
-            7 - self.first_start
-        } else {
-            0
-        };
-        if number > 1 {
-            self.first + (number - 1) * 7 - shifted
-        } else {
-            self.first
-        }
+        let shifted = if self.first != self.first_start { 7 - self.first_start } else { 0 };
+        if number > 1 { self.first + (number - 1) * 7 - shifted } else { self.first }
     }
 }
 

@@ -88,9 +88,7 @@ impl Zone {
         match zones.zone(name) {
             Some(zone) if zone.to_fixed_offset().is_ok_and(|offset| offset.seconds() == 0) => Ok(Self::Utc),
             Some(zone) => Ok(Self::Named(zone)),
-            None => Err(ScheduleError::UnknownZone {
-                zone: truncate_for_message(name),
-            }),
+            None => Err(ScheduleError::UnknownZone { zone: truncate_for_message(name) }),
         }
     }
 
@@ -117,21 +115,14 @@ impl Zone {
     pub(super) fn next_change(&self, instant: i64) -> Option<i64> {
         match self {
             Zone::Utc => None,
-            Zone::Named(zone) => zone
-                .following(to_jiff_timestamp(instant))
-                .next()
-                .map(|t| t.timestamp().as_second()),
+            Zone::Named(zone) => zone.following(to_jiff_timestamp(instant)).next().map(|t| t.timestamp().as_second()),
         }
     }
 
     /// Returns the period without clock changes that contains an instant.
     pub(super) fn offset_period_at(&self, instant: i64) -> OffsetPeriod {
         let from = instant - OFFSET_CHANGE_MAX;
-        let mut stretch = OffsetPeriod {
-            offset: self.offset_at(from),
-            start: None,
-            end: None,
-        };
+        let mut stretch = OffsetPeriod { offset: self.offset_at(from), start: None, end: None };
         let Zone::Named(zone) = self else {
             return stretch;
         };
@@ -153,33 +144,21 @@ impl Zone {
     /// where the rule for later years takes over, its answers contradict those offsets.
     pub(super) fn map_local_time(&self, local: i64) -> LocalTimeMapping {
         let Zone::Named(zone) = self else {
-            return LocalTimeMapping::At {
-                first: local,
-                second: None,
-            };
+            return LocalTimeMapping::At { first: local, second: None };
         };
         let mut offset = self.offset_at(local - OFFSET_MAX);
         for change in zone.following(to_jiff_timestamp(local - OFFSET_MAX)) {
             let (instant, next) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
             if local < instant + offset {
                 let repeats = local >= instant + next;
-                return LocalTimeMapping::At {
-                    first: local - offset,
-                    second: repeats.then_some(local - next),
-                };
+                return LocalTimeMapping::At { first: local - offset, second: repeats.then_some(local - next) };
             }
             if local < instant + next {
-                return LocalTimeMapping::Gap {
-                    end: instant,
-                    later: local - offset,
-                };
+                return LocalTimeMapping::Gap { end: instant, later: local - offset };
             }
             offset = next;
         }
-        LocalTimeMapping::At {
-            first: local - offset,
-            second: None,
-        }
+        LocalTimeMapping::At { first: local - offset, second: None }
     }
 
     /// Returns the first instant of a wall-clock occurrence, or `None` if it is dropped.

@@ -64,32 +64,19 @@ const TABLE: Table = Table::Runs;
 const END_KEY: &[u8] = &[0xff; 40];
 
 fn put(key: &[u8], value: &[u8]) -> Change {
-    Change::Put {
-        table: TABLE,
-        key: key.to_vec(),
-        value: value.to_vec(),
-    }
+    Change::Put { table: TABLE, key: key.to_vec(), value: value.to_vec() }
 }
 
 fn delete(key: &[u8]) -> Change {
-    Change::Delete {
-        table: TABLE,
-        key: key.to_vec(),
-    }
+    Change::Delete { table: TABLE, key: key.to_vec() }
 }
 
 fn delete_range(from: &[u8], to: &[u8]) -> Change {
-    Change::DeleteRange {
-        table: TABLE,
-        from: from.to_vec(),
-        to: to.to_vec(),
-    }
+    Change::DeleteRange { table: TABLE, from: from.to_vec(), to: to.to_vec() }
 }
 
 fn pairs(of: &[(&str, &str)]) -> Vec<Pair> {
-    of.iter()
-        .map(|(k, v)| (k.as_bytes().to_vec(), v.as_bytes().to_vec()))
-        .collect()
+    of.iter().map(|(k, v)| (k.as_bytes().to_vec(), v.as_bytes().to_vec())).collect()
 }
 
 fn dump(view: &impl View, table: Table) -> Result<Vec<Pair>, StorageFault> {
@@ -125,17 +112,9 @@ fn keys_are_set_replaced_and_removed(mut store: impl Store) -> Result<(), Storag
 }
 
 fn tables_are_independent(mut store: impl Store) -> Result<(), StorageFault> {
-    let one = |table: Table| Change::Put {
-        table,
-        key: b"k".to_vec(),
-        value: table.name().as_bytes().to_vec(),
-    };
+    let one = |table: Table| Change::Put { table, key: b"k".to_vec(), value: table.name().as_bytes().to_vec() };
     store.write(Table::ALL.map(one).to_vec())?;
-    store.write(vec![Change::DeleteRange {
-        table: Table::Spool,
-        from: Vec::new(),
-        to: END_KEY.to_vec(),
-    }])?;
+    store.write(vec![Change::DeleteRange { table: Table::Spool, from: Vec::new(), to: END_KEY.to_vec() }])?;
     let view = store.view()?;
     for table in Table::ALL {
         let wanted = (table != Table::Spool).then(|| table.name().as_bytes().to_vec());
@@ -180,24 +159,14 @@ fn any_bytes_may_be_key_or_value(mut store: impl Store) -> Result<(), StorageFau
         assert_eq!(view.get(TABLE, key)?, Some(Vec::new()), "empty value of {key:?}");
     }
     assert_eq!(view.get(TABLE, b"long")?, Some(long), "a long value");
-    let found: Vec<_> = dump(&view, TABLE)?
-        .into_iter()
-        .map(|(k, _)| k)
-        .filter(|k| k != b"long")
-        .collect();
+    let found: Vec<_> = dump(&view, TABLE)?.into_iter().map(|(k, _)| k).filter(|k| k != b"long").collect();
     assert_eq!(found, keys, "bytes sort as unsigned");
     Ok(())
 }
 
 fn changes_of_a_batch_apply_in_order(mut store: impl Store) -> Result<(), StorageFault> {
     store.write(vec![put(b"a", b"1"), delete(b"a"), put(b"b", b"1"), put(b"b", b"2")])?;
-    store.write(vec![
-        put(b"c", b"1"),
-        delete_range(b"c", b"d"),
-        put(b"d", b"1"),
-        delete(b"x"),
-        put(b"x", b"2"),
-    ])?;
+    store.write(vec![put(b"c", b"1"), delete_range(b"c", b"d"), put(b"d", b"1"), delete(b"x"), put(b"x", b"2")])?;
     assert_pairs(&store.view()?, &[("b", "2"), ("d", "1"), ("x", "2")], "in order")?;
     store.write(vec![delete_range(b"", END_KEY), put(b"c", b"9")])?;
     assert_pairs(&store.view()?, &[("c", "9")], "set after its range was removed")?;
@@ -232,10 +201,7 @@ struct TestRng(u64);
 
 impl TestRng {
     fn random_below(&mut self, sides: u64) -> u64 {
-        self.0 = self
-            .0
-            .wrapping_mul(6_364_136_223_846_793_005)
-            .wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.0 >> 33) % sides
     }
 
@@ -251,17 +217,9 @@ impl TestRng {
     fn change(&mut self) -> Change {
         let table = self.table();
         match self.random_below(10) {
-            0 => Change::DeleteRange {
-                table,
-                from: self.key(),
-                to: self.key(),
-            },
+            0 => Change::DeleteRange { table, from: self.key(), to: self.key() },
             1..=3 => Change::Delete { table, key: self.key() },
-            _ => Change::Put {
-                table,
-                key: self.key(),
-                value: self.random_below(1000).to_be_bytes().to_vec(),
-            },
+            _ => Change::Put { table, key: self.key(), value: self.random_below(1000).to_be_bytes().to_vec() },
         }
     }
 }
@@ -273,11 +231,7 @@ fn assert_same(view: &impl View, model: &MemTables, dice: &mut TestRng, case: &s
     }
     for _ in 0..6 {
         let (table, from, to, limit) = (dice.table(), dice.key(), dice.key(), dice.random_below(20) as usize);
-        assert_eq!(
-            view.scan(table, &from, &to, limit)?,
-            model.scan(table, &from, &to, limit)?,
-            "{case}: scan"
-        );
+        assert_eq!(view.scan(table, &from, &to, limit)?, model.scan(table, &from, &to, limit)?, "{case}: scan");
         assert_eq!(
             view.scan_back(table, &from, &to, limit)?,
             model.scan_back(table, &from, &to, limit)?,

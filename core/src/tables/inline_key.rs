@@ -23,10 +23,7 @@ impl InlineKey {
         let bytes = words.as_flattened_mut();
         bytes[..head.len()].copy_from_slice(head);
         bytes[INLINE_BYTES] = head.len() as u8;
-        Self {
-            head: words.map(u64::from_be_bytes),
-            tail: if tail.is_empty() { Box::default() } else { tail.into() },
-        }
+        Self { head: words.map(u64::from_be_bytes), tail: if tail.is_empty() { Box::default() } else { tail.into() } }
     }
 
     /// Replaces the contents of `bytes` with the key.

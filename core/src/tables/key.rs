@@ -46,13 +46,8 @@ pub enum TaskList {
 
 impl TaskList {
     /// All lists.
-    pub const ALL: [TaskList; 5] = [
-        TaskList::Failing,
-        TaskList::Missed,
-        TaskList::Paused,
-        TaskList::Failed,
-        TaskList::Terminated,
-    ];
+    pub const ALL: [TaskList; 5] =
+        [TaskList::Failing, TaskList::Missed, TaskList::Paused, TaskList::Failed, TaskList::Terminated];
 }
 
 /// The key of a record or of an index entry.
@@ -584,10 +579,7 @@ impl Key<'_> {
 
     /// Returns the range of the entries of the waiting queue with one priority that are due at or after `from`.
     pub fn waiting_range_from(priority: i8, from: Timestamp) -> (Vec<u8>, Vec<u8>) {
-        (
-            [&[encode_priority(priority)][..], &encode_time(from)].concat(),
-            vec![encode_priority(priority), 0xff],
-        )
+        ([&[encode_priority(priority)][..], &encode_time(from)].concat(), vec![encode_priority(priority), 0xff])
     }
 
     /// Returns the range for [`scan_waiting_queue`] of all entries due at or before `until`.
@@ -597,10 +589,7 @@ impl Key<'_> {
 
     /// Returns the range of a task's runs from number `first` on.
     pub fn task_runs_range(task: TaskId, first: u64) -> (Vec<u8>, Vec<u8>) {
-        (
-            Key::Run(RunId::new(task, first)).encode(),
-            (task.0 + 1).to_be_bytes().to_vec(),
-        )
+        (Key::Run(RunId::new(task, first)).encode(), (task.0 + 1).to_be_bytes().to_vec())
     }
 
     /// Returns the range of a session's runs.
@@ -608,13 +597,7 @@ impl Key<'_> {
         let mut from = vec![TAG_RUNNING];
         push_session_id(&mut from, id);
         let mut to = vec![TAG_RUNNING];
-        push_session_id(
-            &mut to,
-            SessionId(AttemptToken {
-                index: id.0.index,
-                position: id.0.position + 1,
-            }),
-        );
+        push_session_id(&mut to, SessionId(AttemptToken { index: id.0.index, position: id.0.position + 1 }));
         (from, to)
     }
 
@@ -917,11 +900,7 @@ impl Key<'_> {
     pub fn person_tokens_range(prefix: &[&str]) -> (Vec<u8>, Vec<u8>) {
         let mut from = Vec::new();
         push_tagged_texts(&mut from, TAG_PERSON_TOKEN, prefix);
-        if prefix.is_empty() {
-            (from, vec![TAG_PERSON_TOKEN + 1])
-        } else {
-            prefix_range(from)
-        }
+        if prefix.is_empty() { (from, vec![TAG_PERSON_TOKEN + 1]) } else { prefix_range(from) }
     }
 
     /// Returns the range of all secrets.
@@ -1040,12 +1019,7 @@ pub fn scan_waiting_queue(view: &impl View, from: &[u8], to: &[u8], limit: usize
         let rank = first.first().copied().unwrap_or(lowest);
         // Entries beyond the last one so far would be cut off.
         let to = found.get(limit.wrapping_sub(1)).map_or(to, |(last, _)| last);
-        let part = view.scan(
-            Table::Waiting,
-            &[&[rank], from].concat(),
-            &[&[rank], to].concat(),
-            limit,
-        )?;
+        let part = view.scan(Table::Waiting, &[&[rank], from].concat(), &[&[rank], to].concat(), limit)?;
         found.extend(part.into_iter().map(|(key, value)| (key[1..].to_vec(), value)));
         found.sort();
         found.truncate(limit);
@@ -1139,12 +1113,7 @@ pub fn decode_queue(key: &[u8]) -> Option<(&str, &str)> {
 pub fn decode_label(key: &[u8]) -> Option<(&str, &str, &str, TaskId)> {
     let (texts, _) = key.split_at_checked(key.len().checked_sub(8)?)?;
     let mut texts = std::str::from_utf8(texts).ok()?.strip_suffix('\0')?.split('\0');
-    let found = (
-        texts.next()?,
-        texts.next()?,
-        texts.next()?,
-        decode_trailing_task_id(key)?,
-    );
+    let found = (texts.next()?, texts.next()?, texts.next()?, decode_trailing_task_id(key)?);
     texts.next().is_none().then_some(found)
 }
 
@@ -1204,10 +1173,7 @@ pub fn decode_session(key: &[u8]) -> Option<SessionId> {
         return None;
     }
     let position = u32::from_be_bytes(key.get(9..13)?.try_into().ok()?);
-    Some(SessionId(AttemptToken {
-        index: u64_at(key, 1)?,
-        position,
-    }))
+    Some(SessionId(AttemptToken { index: u64_at(key, 1)?, position }))
 }
 
 #[cfg(test)]

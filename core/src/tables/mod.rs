@@ -278,9 +278,9 @@ impl SchedulerMetadata {
     /// [`MISSED_THRESHOLD_MS`] ends a burst; a quicker change of the leader does not. It is at most [`BACKLOG_WAIT_MS_MAX`] ago.
     pub fn backlog_start_or_now(&self, now: Timestamp) -> Timestamp {
         let is_unbroken = |burst: &BacklogPeriod| now.millis_since(burst.last).abs() < MISSED_THRESHOLD_MS;
-        self.burst.filter(is_unbroken).map_or(now, |burst| {
-            burst.since.max(now.plus_millis(-BACKLOG_WAIT_MS_MAX)).min(now)
-        })
+        self.burst
+            .filter(is_unbroken)
+            .map_or(now, |burst| burst.since.max(now.plus_millis(-BACKLOG_WAIT_MS_MAX)).min(now))
     }
 }
 
@@ -312,10 +312,7 @@ impl SchedulerMetadata {
         let newest = self.compare[HASH_CHECKPOINTS_KEPT - 1].index;
         if index / COMPARE_INTERVAL_ENTRIES > newest / COMPARE_INTERVAL_ENTRIES {
             self.compare.rotate_left(1);
-            self.compare[HASH_CHECKPOINTS_KEPT - 1] = HashCheckpoint {
-                index,
-                hash: self.history,
-            };
+            self.compare[HASH_CHECKPOINTS_KEPT - 1] = HashCheckpoint { index, hash: self.history };
         }
     }
 }

@@ -36,9 +36,5 @@ pub fn decode_record<T: DeserializeOwned>(
 }
 
 fn damaged_record_fault(table: Table, key: &[u8], problem: String) -> StorageFault {
-    StorageFault::Damaged {
-        table: table.name(),
-        key: hex(key),
-        problem,
-    }
+    StorageFault::Damaged { table: table.name(), key: hex(key), problem }
 }

@@ -68,14 +68,7 @@ pub struct StagedView<V> {
 impl<V: View> StagedView<V> {
     /// Returns a view without staged changes.
     pub fn new(base: V) -> Self {
-        Self {
-            base,
-            writes: Default::default(),
-            ranges: Vec::new(),
-            written: 0,
-            kept: (0, 0),
-            changes: 0,
-        }
+        Self { base, writes: Default::default(), ranges: Vec::new(), written: 0, kept: (0, 0), changes: 0 }
     }
 
     /// Begins an entry: [`written`](Self::changes_hash) and [`changes`](Self::change_count) cover the changes from here on.
@@ -125,10 +118,7 @@ impl<V: View> StagedView<V> {
             return;
         }
         let writes = &mut self.writes[table as usize];
-        let inside = writes
-            .range(&from, &to)
-            .into_iter()
-            .filter(|(_, value)| value.is_some());
+        let inside = writes.range(&from, &to).into_iter().filter(|(_, value)| value.is_some());
         for key in inside.map(|(key, _)| key.clone()).collect::<Vec<_>>() {
             writes.push(key, None);
         }
@@ -165,9 +155,7 @@ impl<V: View> StagedView<V> {
     }
 
     fn in_deleted_range(&self, table: Table, key: &[u8]) -> bool {
-        self.ranges
-            .iter()
-            .any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
+        self.ranges.iter().any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
     }
 
     fn scan_merged(
@@ -225,11 +213,7 @@ impl<V: View> StagedView<V> {
                 merged.insert(key.clone(), value.clone());
             }
         }
-        Ok(if back {
-            merged.into_iter().rev().take(limit).collect()
-        } else {
-            merged.into_iter().take(limit).collect()
-        })
+        Ok(if back { merged.into_iter().rev().take(limit).collect() } else { merged.into_iter().take(limit).collect() })
     }
 }
 
@@ -267,16 +251,9 @@ mod tests {
         let commands = [
             Command::Start,
             // The second one is rejected.
-            Command::Shutdown {
-                message: message.to_owned(),
-            },
-            Command::Shutdown {
-                message: "again".into(),
-            },
-            Command::DrainWorker {
-                worker: message.to_owned(),
-                note: String::new(),
-            },
+            Command::Shutdown { message: message.to_owned() },
+            Command::Shutdown { message: "again".into() },
+            Command::DrainWorker { worker: message.to_owned(), note: String::new() },
         ];
         Entry {
             term: 1,
@@ -307,11 +284,7 @@ mod tests {
         let one = apply(&entries, 1);
         assert_eq!(one, apply(&entries, 3));
         let points = one.compare.map(|point| point.index);
-        assert_eq!(
-            points,
-            [0, 0, 0, COMPARE_INTERVAL_ENTRIES],
-            "one point for each interval"
-        );
+        assert_eq!(points, [0, 0, 0, COMPARE_INTERVAL_ENTRIES], "one point for each interval");
         let other = apply(&["a", "x", "c"].map(entry), 1);
         assert_ne!(one.compare, other.compare);
         assert_ne!(one.history, other.history);

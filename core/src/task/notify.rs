@@ -56,9 +56,7 @@ pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
     };
     let names: Vec<&str> = part.strip_prefix("secret=").unwrap_or_default().split(',').collect();
     if names.len() > SIGNING_SECRETS_MAX || names.contains(&"") {
-        return Err(format!(
-            "{part:?} after # is not secret=NAME, the secret that signs the notification"
-        ));
+        return Err(format!("{part:?} after # is not secret=NAME, the secret that signs the notification"));
     }
     Ok(names)
 }

@@ -40,9 +40,6 @@ impl Placement {
 
     /// Returns how many of the preferred labels are missing.
     pub fn count_missing_preferred(&self, labels: &BTreeMap<String, String>) -> usize {
-        self.prefer
-            .iter()
-            .filter(|(label, value)| labels.get(*label) != Some(*value))
-            .count()
+        self.prefer.iter().filter(|(label, value)| labels.get(*label) != Some(*value)).count()
     }
 }

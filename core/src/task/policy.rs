@@ -105,11 +105,7 @@ impl Default for Policy {
 impl Policy {
     /// Returns the overlap policy for the runs that the task lists. With `each_worker`, `overlap` holds for the children on each worker instead.
     pub fn task_overlap(&self) -> OverlapPolicy {
-        if self.run.each_worker {
-            OverlapPolicy::Allow
-        } else {
-            self.overlap
-        }
+        if self.run.each_worker { OverlapPolicy::Allow } else { self.overlap }
     }
 
     /// Returns how late an occurrence may come due, in milliseconds; older ones are missed.
@@ -137,13 +133,7 @@ pub struct PolicyField {
 /// values, so that rustfmt leaves a row on two lines.
 macro_rules! policy {
     ($name:tt $value:literal $example:literal $value_in:expr, $help:literal) => {
-        PolicyField {
-            name: $name,
-            value: $value,
-            help: $help,
-            example: $example,
-            value_in: $value_in,
-        }
+        PolicyField { name: $name, value: $value, help: $help, example: $example, value_in: $value_in }
     };
 }
 
@@ -246,10 +236,7 @@ impl PolicyField {
             None => format!("expected one of {}", known.join(", ")),
         };
         let problem = format!("is not a policy that this release knows; {meant}");
-        Err(Rejection::invalid(
-            format!("policy.{}", truncate_for_message(name)),
-            problem,
-        ))
+        Err(Rejection::invalid(format!("policy.{}", truncate_for_message(name)), problem))
     }
 
     /// Returns the built-in default as text. Policies with a default can have another one in the cluster's settings.
@@ -339,9 +326,7 @@ impl PolicySpec {
 
     /// Returns all pairs of names and values.
     pub fn pairs(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.0
-            .iter()
-            .flat_map(|(name, texts)| texts.iter().map(move |text| (name.as_str(), text.as_str())))
+        self.0.iter().flat_map(|(name, texts)| texts.iter().map(move |text| (name.as_str(), text.as_str())))
     }
 
     /// Returns the defaults with these policies in place of theirs.
@@ -393,14 +378,10 @@ impl TaskSpec {
             return Err(invalid("tries", problem));
         }
         if asks_for("catch_up_every") && asks_for("missed") && !matches!(policy.missed, MissedRunPolicy::All { .. }) {
-            return Err(invalid(
-                "catch_up_every",
-                "needs several missed runs: `policy.missed` all:N",
-            ));
+            return Err(invalid("catch_up_every", "needs several missed runs: `policy.missed` all:N"));
         }
-        if let Some(name) = ["parallel", "stop_after"]
-            .into_iter()
-            .find(|name| asks_for(name) && !policy.run.each_worker)
+        if let Some(name) =
+            ["parallel", "stop_after"].into_iter().find(|name| asks_for(name) && !policy.run.each_worker)
         {
             return Err(invalid(name, "needs `policy.each_worker`"));
         }
@@ -483,27 +464,13 @@ mod tests {
     fn every_policy_round_trips_and_rejects_invalid_text() {
         for field in POLICIES {
             let spec = PolicySpec::parse([(field.name, field.example)]).unwrap();
-            assert_eq!(
-                spec.get(field.name),
-                Some(field.example),
-                "the example is in canonical form"
-            );
+            assert_eq!(spec.get(field.name), Some(field.example), "the example is in canonical form");
             let settled = spec.apply_to_defaults(&Policy::default()).unwrap();
             assert_eq!(field.format_values(&settled), [field.example]);
-            assert_ne!(
-                settled,
-                Policy::default(),
-                "{}: the example is not the default",
-                field.name
-            );
-            let problem = PolicySpec::parse([(field.name, "no such value,")])
-                .unwrap_err()
-                .to_string();
+            assert_ne!(settled, Policy::default(), "{}: the example is not the default", field.name);
+            let problem = PolicySpec::parse([(field.name, "no such value,")]).unwrap_err().to_string();
             let named = format!("policy.{}: \"no such value,\"", field.name);
-            assert!(
-                problem.starts_with(&named) && problem.contains(field.example),
-                "{problem}"
-            );
+            assert!(problem.starts_with(&named) && problem.contains(field.example), "{problem}");
         }
     }
 
@@ -539,10 +506,7 @@ mod tests {
         }
         for (pairs, expected) in [
             (&[("tries", "1"), ("tries", "2")][..], "policy.tries: is given twice"),
-            (
-                &[("prefer", "a=1"), ("prefer", "a=2")],
-                "\"a=2\" has a label that is given twice",
-            ),
+            (&[("prefer", "a=1"), ("prefer", "a=2")], "\"a=2\" has a label that is given twice"),
             (&[("notify", "end=http://x"); 5], "at most 4"),
         ] {
             let problem = PolicySpec::parse(pairs.iter().copied()).unwrap_err().to_string();
@@ -561,9 +525,7 @@ mod tests {
         // The defaults change. Policies that were left to the cluster stay; those that are no longer stated are settled again.
         let later = PolicySpec::parse([("tries", "7"), ("priority", "9")]).unwrap();
         let later = later.apply_to_defaults(&Policy::default()).unwrap();
-        let second = task(&[])
-            .resolve_policy(&first.defaults_for_update(&settled, &later))
-            .unwrap();
+        let second = task(&[]).resolve_policy(&first.defaults_for_update(&settled, &later)).unwrap();
         assert_eq!((second.tries.max, second.run.priority), (5, 9));
         assert_eq!(second.retention, Retention::default());
     }
@@ -571,11 +533,7 @@ mod tests {
     #[test]
     fn follower_queues_all_runs_only_while_it_is_one() {
         let (mut follower, defaults) = (task(&[("each_worker", "true")]), Policy::default());
-        follower.schedule = Schedule::After {
-            parents: Vec::new(),
-            on: Default::default(),
-            each: true,
-        };
+        follower.schedule = Schedule::After { parents: Vec::new(), on: Default::default(), each: true };
         let settled = follower.resolve_policy(&defaults).unwrap();
         assert_eq!(settled.overlap, OverlapPolicy::QueueAll);
         let updated = task(&[]).resolve_policy(&follower.defaults_for_update(&settled, &defaults));
@@ -592,11 +550,8 @@ mod tests {
             task.resolve_policy(&cluster).map(|policy| policy.delivery.unwrap())
         };
         let (once, again) = (DeliveryGuarantee::AtMostOnce, DeliveryGuarantee::AtLeastOnce);
-        let (command, mail, get) = (
-            (once, ExecutionLocation::Machine),
-            (once, ExecutionLocation::Worker),
-            (again, ExecutionLocation::Worker),
-        );
+        let (command, mail, get) =
+            ((once, ExecutionLocation::Machine), (once, ExecutionLocation::Worker), (again, ExecutionLocation::Worker));
         assert_eq!(settled(command, &[], 1), Ok(once));
         assert_eq!(settled(command, &[("tries", "2")], 1), Ok(again));
         assert_eq!(settled(command, &[], 3), Ok(again));

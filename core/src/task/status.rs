@@ -34,10 +34,7 @@ impl RetentionCursor {
     #[must_use]
     pub fn merge(self, other: Option<Self>) -> Self {
         let other = other.unwrap_or(self);
-        Self {
-            number: self.number.min(other.number),
-            ended_at: self.ended_at.min(other.ended_at),
-        }
+        Self { number: self.number.min(other.number), ended_at: self.ended_at.min(other.ended_at) }
     }
 }
 
@@ -117,11 +114,7 @@ impl TaskStatus {
         if self.kind == ScheduleKind::OneShot && is_only && !self.is_named {
             return;
         }
-        let new = CurrentRun {
-            number: run.id.number,
-            scheduled_at: run.scheduled_at,
-            is_overdue: false,
-        };
+        let new = CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
         // Only the times of a schedule show whether a backfill is of an older day.
         let is_dated = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
         // A run from the future is from before the clock was set back.
@@ -137,10 +130,7 @@ impl TaskStatus {
         ];
         for (current, replaces) in self.current.iter_mut().zip(replaces) {
             if replaces && current.replace(new).is_some_and(|old| old.is_overdue) {
-                self.oldest
-                    .iter_mut()
-                    .flatten()
-                    .for_each(|oldest| oldest.ended_at = Timestamp::MIN);
+                self.oldest.iter_mut().flatten().for_each(|oldest| oldest.ended_at = Timestamp::MIN);
             }
         }
     }
@@ -175,11 +165,7 @@ impl TaskStatus {
     /// Returns the earliest time at which retention by age may delete the task or one of its runs.
     pub fn next_expiry(&self) -> Option<Timestamp> {
         let of_runs = self.oldest.iter().zip([true, false]).filter_map(|(oldest, finished)| {
-            Some(
-                (*oldest)?
-                    .ended_at
-                    .plus_millis(self.policy.retention.age_ms_max(finished)),
-            )
+            Some((*oldest)?.ended_at.plus_millis(self.policy.retention.age_ms_max(finished)))
         });
         of_runs.chain(self.expires_at()).min()
     }

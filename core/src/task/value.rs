@@ -94,10 +94,7 @@ impl PolicyValue<'_> {
             PolicyValue::IfExists(rule) => return rule.iter().map(|rule| to_keyword(*rule).to_owned()).collect(),
             PolicyValue::Group(Some(group)) if group.limit == ConcurrencyGroup::UNLIMITED => group.name.clone(),
             PolicyValue::Group(group) => {
-                return group
-                    .iter()
-                    .map(|group| format!("{}:{}", group.name, group.limit))
-                    .collect();
+                return group.iter().map(|group| format!("{}:{}", group.name, group.limit)).collect();
             }
             PolicyValue::Labels(labels) => {
                 return labels.iter().map(|(label, value)| format!("{label}={value}")).collect();
@@ -157,17 +154,11 @@ impl PolicyValue<'_> {
             }
             PolicyValue::Group(group) => {
                 let read = text.rsplit_once(':').and_then(|(name, limit)| {
-                    let limit = limit
-                        .trim()
-                        .parse()
-                        .ok()
-                        .filter(|limit| (1..=GROUP_LIMIT_MAX).contains(limit))?;
+                    let limit = limit.trim().parse().ok().filter(|limit| (1..=GROUP_LIMIT_MAX).contains(limit))?;
                     Some((name.to_owned(), limit))
                 });
                 let expected = format!("NAME:LIMIT with a limit from 1 to {GROUP_LIMIT_MAX}");
-                let (name, limit) = read
-                    .filter(|(name, _)| is_valid_name(name))
-                    .ok_or_else(|| not(&expected))?;
+                let (name, limit) = read.filter(|(name, _)| is_valid_name(name)).ok_or_else(|| not(&expected))?;
                 *group = Some(ConcurrencyGroup { name, limit });
             }
             PolicyValue::Labels(labels) => {
@@ -176,10 +167,7 @@ impl PolicyValue<'_> {
                     return Err(not("KEY=VALUE with names of at most 256 bytes"));
                 }
                 if labels.insert(label.to_owned(), value.to_owned()).is_some() {
-                    return Err(format!(
-                        "{:?} has a label that is given twice",
-                        truncate_for_message(text)
-                    ));
+                    return Err(format!("{:?} has a label that is given twice", truncate_for_message(text)));
                 }
                 if labels.len() > LABELS_MAX {
                     return Err(format!("more than {LABELS_MAX} labels are given"));
@@ -206,10 +194,7 @@ impl PolicyValue<'_> {
             PolicyValue::Notify(list) => {
                 list.push(text.parse()?);
                 if list.len() > RECEIVERS_MAX {
-                    return Err(format!(
-                        "{} given, at most {RECEIVERS_MAX}; a mailing list reaches more",
-                        list.len()
-                    ));
+                    return Err(format!("{} given, at most {RECEIVERS_MAX}; a mailing list reaches more", list.len()));
                 }
             }
         }
@@ -224,10 +209,7 @@ fn parse_in_range<T: FromStr + PartialOrd + std::fmt::Display>(
     let number = text.parse().ok().filter(|number| range.contains(number));
     number.ok_or_else(|| {
         let (from, to) = (range.start(), range.end());
-        format!(
-            "{:?} is not a whole number from {from} to {to}",
-            truncate_for_message(text)
-        )
+        format!("{:?} is not a whole number from {from} to {to}", truncate_for_message(text))
     })
 }
 
@@ -241,27 +223,15 @@ impl Keyword for OverlapPolicy {
     const ALL: &'static [(Self, &'static str, &'static str)] = &[
         (OverlapPolicy::Allow, "allow", "Both run"),
         (OverlapPolicy::Skip, "skip", "The new one is skipped"),
-        (
-            OverlapPolicy::QueueOne,
-            "queue-one",
-            "One waits, further ones are skipped",
-        ),
+        (OverlapPolicy::QueueOne, "queue-one", "One waits, further ones are skipped"),
         (OverlapPolicy::QueueAll, "queue-all", "All wait, in order"),
-        (
-            OverlapPolicy::Replace,
-            "replace",
-            "The running one is cancelled, the new one follows it",
-        ),
+        (OverlapPolicy::Replace, "replace", "The running one is cancelled, the new one follows it"),
     ];
 }
 
 impl Keyword for DeliveryGuarantee {
     const ALL: &'static [(Self, &'static str, &'static str)] = &[
-        (
-            DeliveryGuarantee::AtLeastOnce,
-            "at-least-once",
-            "Try again: two starts are better than none",
-        ),
+        (DeliveryGuarantee::AtLeastOnce, "at-least-once", "Try again: two starts are better than none"),
         (DeliveryGuarantee::AtMostOnce, "at-most-once", "Never start twice"),
     ];
 }

@@ -18,9 +18,7 @@ fn read_meta(state: &State) -> SchedulerMetadata {
 fn read_audit_log(state: &State) -> (Vec<AuditLine>, AuditLogPosition) {
     let (from, to) = Key::audit_range_from(AuditLogPart::Tasks, 0);
     let pairs = state.tables.scan(Table::Audit, &from, &to, 100).expect("readable");
-    let lines = pairs
-        .iter()
-        .map(|(_, value)| decode(Kind::AuditLine, value).expect("a line"));
+    let lines = pairs.iter().map(|(_, value)| decode(Kind::AuditLine, value).expect("a line"));
     (lines.collect(), read_meta(state).audit[AuditLogPart::Tasks as usize])
 }
 
@@ -66,11 +64,7 @@ fn removed_and_changed_lines_are_detected() {
         for (number, edit) in edits.iter().enumerate() {
             let mut changed = lines.clone();
             edit(&mut changed[position]);
-            assert_ne!(
-                verify_from_start(&changed),
-                Ok(head.hash),
-                "line {position}, edit {number}"
-            );
+            assert_ne!(verify_from_start(&changed), Ok(head.hash), "line {position}, edit {number}");
         }
     }
 }
@@ -90,20 +84,12 @@ fn the_oldest_line_is_deleted_when_there_are_too_many() {
     assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
     let (lines, head) = read_audit_log(&state);
     assert_eq!((head.first, head.next), (1, AUDIT_LINES_MAX + 1));
-    assert_eq!(
-        (lines.len(), lines[0].index),
-        (10, 2),
-        "the first is gone, and there is a new one"
-    );
+    assert_eq!((lines.len(), lines[0].index), (10, 2), "the first is gone, and there is a new one");
 }
 
 #[test]
 fn audit_lines_without_timestamp_expire_with_first_timestamped_line() {
-    let retain = Command::Retain {
-        expired: Vec::new(),
-        oldest: Vec::new(),
-        requests_until: Timestamp::EPOCH,
-    };
+    let retain = Command::Retain { expired: Vec::new(), oldest: Vec::new(), requests_until: Timestamp::EPOCH };
     let mut state = State::default();
     assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
     // A majority confirms the time.
@@ -122,10 +108,8 @@ fn check_audit_detects_a_deleted_line() {
     assert_eq!(check_audit(&state.tables), Ok(Vec::new()));
     for number in 0..10 {
         let mut damaged = state.tables.clone();
-        damaged.write(vec![Change::Delete {
-            table: Table::Audit,
-            key: Key::Audit(AuditLogPart::Tasks, number).encode(),
-        }]);
+        damaged
+            .write(vec![Change::Delete { table: Table::Audit, key: Key::Audit(AuditLogPart::Tasks, number).encode() }]);
         assert_ne!(check_audit(&damaged), Ok(Vec::new()), "without line {number}");
     }
 }

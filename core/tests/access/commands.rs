@@ -14,15 +14,8 @@ use sched_core::{Command, NodeId, RunId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn submit(namespace: &str) -> Command {
-    let spec = TaskSpec {
-        namespace: namespace.into(),
-        ..TaskSpec::new(Schedule::Manual, EncodedAction::default())
-    };
-    Command::Submit {
-        spec: Box::new(spec),
-        policy: Box::default(),
-        first: NextRun::Never,
-    }
+    let spec = TaskSpec { namespace: namespace.into(), ..TaskSpec::new(Schedule::Manual, EncodedAction::default()) };
+    Command::Submit { spec: Box::new(spec), policy: Box::default(), first: NextRun::Never }
 }
 
 /// Returns a command for a call, about a namespace or about this task and its first run; `None` for calls that change nothing.
@@ -35,83 +28,29 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
     Some(match call {
         Call::Submit | Call::SubmitMany | Call::SubmitStream => submit(&namespace),
         Call::Update => {
-            let Command::Submit { spec, policy, .. } = submit(&namespace) else {
-                unreachable!("a submit")
-            };
-            Command::Update {
-                task,
-                generation: 1,
-                spec,
-                policy,
-                next: None,
-                due: None,
-            }
+            let Command::Submit { spec, policy, .. } = submit(&namespace) else { unreachable!("a submit") };
+            Command::Update { task, generation: 1, spec, policy, next: None, due: None }
         }
         Call::Dequeue => Command::Dequeue { task, kill: false },
-        Call::Move => Command::Move {
-            task,
-            generation: 1,
-            schedule: Schedule::Manual,
-            next,
-            due: None,
-        },
-        Call::Pause => Command::Pause {
-            task,
-            until: None,
-            note: String::new(),
-        },
-        Call::Resume => Command::Resume {
-            task,
-            generation: 1,
-            next,
-            paused: None,
-        },
-        Call::Trigger => Command::Trigger {
-            task,
-            params: Vec::new(),
-        },
-        Call::Backfill => Command::Backfill {
-            task,
-            generation: 1,
-            times: Vec::new(),
-            at_once: false,
-            repeat: false,
-        },
-        Call::DeleteHistory => Command::DeleteHistory {
-            task,
-            runs: Vec::new(),
-            lines_before: None,
-        },
+        Call::Move => Command::Move { task, generation: 1, schedule: Schedule::Manual, next, due: None },
+        Call::Pause => Command::Pause { task, until: None, note: String::new() },
+        Call::Resume => Command::Resume { task, generation: 1, next, paused: None },
+        Call::Trigger => Command::Trigger { task, params: Vec::new() },
+        Call::Backfill => Command::Backfill { task, generation: 1, times: Vec::new(), at_once: false, repeat: false },
+        Call::DeleteHistory => Command::DeleteHistory { task, runs: Vec::new(), lines_before: None },
         Call::Retry => Command::Retry { run },
         Call::Cancel => Command::Cancel { run },
-        Call::CancelAll => Command::CancelAll {
-            task,
-            only_backfills: false,
-        },
-        Call::Resolve => Command::Resolve {
-            run,
-            resolution: LostRunOutcome::Failed,
-        },
-        Call::SetCalendar => Command::SetCalendar {
-            namespace,
-            name,
-            calendar: Box::new(CalendarSpec::default()),
-            generation: None,
-        },
-        Call::DeleteCalendar => Command::DeleteCalendar {
-            namespace,
-            name,
-            generation: None,
-        },
+        Call::CancelAll => Command::CancelAll { task, only_backfills: false },
+        Call::Resolve => Command::Resolve { run, resolution: LostRunOutcome::Failed },
+        Call::SetCalendar => {
+            Command::SetCalendar { namespace, name, calendar: Box::new(CalendarSpec::default()), generation: None }
+        }
+        Call::DeleteCalendar => Command::DeleteCalendar { namespace, name, generation: None },
         Call::SetSecret => access(AccessChange::SetSecret {
             namespace,
             name,
             version: 1,
-            value: EncryptedValue {
-                epoch: 0,
-                salt: [0; 16],
-                ciphertext: Vec::new(),
-            },
+            value: EncryptedValue { epoch: 0, salt: [0; 16], ciphertext: Vec::new() },
             hosts: AllowList::ANY,
         }),
         Call::DeleteSecret => access(AccessChange::DeleteSecret { namespace, name }),
@@ -120,31 +59,18 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             format: Format::Slack,
             destination: String::new(),
             version: 1,
-            address: EncryptedValue {
-                epoch: 0,
-                salt: [0; 16],
-                ciphertext: Vec::new(),
-            },
+            address: EncryptedValue { epoch: 0, salt: [0; 16], ciphertext: Vec::new() },
         }),
         Call::DeleteChannel => access(AccessChange::DeleteChannel { name }),
         Call::DismissProblem => Command::DismissProblem(ProblemId::new(ProblemKind::Failing, &namespace, 1)),
-        Call::SettleQueue => Command::SettleQueue {
-            namespace,
-            queue: name,
-            retry: true,
-            until: sched_core::Timestamp::MAX,
-        },
+        Call::SettleQueue => {
+            Command::SettleQueue { namespace, queue: name, retry: true, until: sched_core::Timestamp::MAX }
+        }
         Call::ClearSpool => Command::ClearSpool { upto: 0 },
         Call::Shutdown => Command::Shutdown { message: String::new() },
         Call::Start => Command::Start,
-        Call::SetConfig => Command::Configure {
-            set: Box::new(Config::default()),
-            unset: Vec::new(),
-        },
-        Call::DrainWorker => Command::DrainWorker {
-            worker: name,
-            note: String::new(),
-        },
+        Call::SetConfig => Command::Configure { set: Box::new(Config::default()), unset: Vec::new() },
+        Call::DrainWorker => Command::DrainWorker { worker: name, note: String::new() },
         Call::UndrainWorker => Command::UndrainWorker { worker: name },
         Call::ForgetWorker => Command::ForgetWorker { worker: name },
         Call::ResetClock => Command::ResetClock { to: Timestamp::MAX },
@@ -152,18 +78,12 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             name,
             hash: [0; 32],
             rights: Rights::from_role(Role::Viewer),
-            exchange: Some(TokenExchangeTerms {
-                uses_left: 1,
-                lifetime_ms: None,
-            }),
+            exchange: Some(TokenExchangeTerms { uses_left: 1, lifetime_ms: None }),
             lifetime_ms: None,
             calls_per_second_max: None,
         })),
         Call::RevokeToken => access(AccessChange::RevokeToken { id: 999 }),
-        Call::Login => access(AccessChange::Login {
-            hash: [0; 32],
-            lifetime_ms: None,
-        }),
+        Call::Login => access(AccessChange::Login { hash: [0; 32], lifetime_ms: None }),
         Call::SetProvider => super::sign_on::set_provider(1, &[]),
         Call::DeleteProvider => access(AccessChange::DeleteProvider { name }),
         Call::SignOn => super::sign_on::sign_on(1, "ann", &[]),
@@ -174,11 +94,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
             generation: None,
         }),
         Call::DeleteNamespace => access(AccessChange::DeleteNamespace { namespace }),
-        Call::RotateKey => access(AccessChange::AddKey {
-            fingerprint: [1; 16],
-            alone: false,
-            revoke_tokens: false,
-        }),
+        Call::RotateKey => access(AccessChange::AddKey { fingerprint: [1; 16], alone: false, revoke_tokens: false }),
         Call::Connect => Command::SessionOpen {
             worker: name,
             journal: 1,

@@ -35,10 +35,7 @@ impl State {
     }
 
     fn apply_one(&mut self, principal: Principal, command: Command) -> Result<Reply, Rejection> {
-        let item = CommandWithOrigin {
-            principal,
-            ..CommandWithOrigin::from_leader(command)
-        };
+        let item = CommandWithOrigin { principal, ..CommandWithOrigin::from_leader(command) };
         self.apply(vec![item]).remove(0).reply
     }
 

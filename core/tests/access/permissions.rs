@@ -29,10 +29,7 @@ fn services() -> BTreeMap<String, BTreeSet<String>> {
                 service = rest.trim_end_matches('{').trim().to_owned();
             }
             if let Some((name, _)) = line.strip_prefix("rpc ").and_then(|rest| rest.split_once('(')) {
-                services
-                    .entry(service.clone())
-                    .or_default()
-                    .insert(name.trim().to_owned());
+                services.entry(service.clone()).or_default().insert(name.trim().to_owned());
             }
         }
     }
@@ -48,10 +45,7 @@ const CALLS_WITHOUT_SERVICE: [Call; 2] = [Call::Metrics, Call::Internal];
 fn each_call_of_the_proto_files_has_a_permission() {
     let mut services = services();
     services.remove(PEER_SERVICE).expect("the service of peers");
-    assert!(
-        services.len() >= 2 && services.values().map(BTreeSet::len).sum::<usize>() > 35,
-        "{services:?}"
-    );
+    assert!(services.len() >= 2 && services.values().map(BTreeSet::len).sum::<usize>() > 35, "{services:?}");
     let mut served = BTreeSet::new();
     for name in services.into_values().flatten() {
         let call = Call::from_name(&name).unwrap_or_else(|| panic!("{name} is missing in core/src/call.rs"));
@@ -59,11 +53,7 @@ fn each_call_of_the_proto_files_has_a_permission() {
         served.insert(call);
     }
     let others = Call::ALL.iter().copied().filter(|call| !served.contains(call));
-    assert_eq!(
-        BTreeSet::from_iter(others),
-        BTreeSet::from(CALLS_WITHOUT_SERVICE),
-        "calls without a service"
-    );
+    assert_eq!(BTreeSet::from_iter(others), BTreeSet::from(CALLS_WITHOUT_SERVICE), "calls without a service");
     assert_eq!(Call::from_name("Internal"), None);
 }
 
@@ -81,10 +71,7 @@ fn the_documentation_names_the_calls_of_each_role() {
         for (column, names) in calls.into_iter().enumerate() {
             for name in names.split([' ', ',']).filter(|name| !name.is_empty()) {
                 let call = Call::from_name(name).unwrap_or_else(|| panic!("{name:?} is not a call"));
-                assert!(
-                    documented.insert((call, role.as_str(), column == 1)),
-                    "{name} is named twice"
-                );
+                assert!(documented.insert((call, role.as_str(), column == 1)), "{name} is named twice");
             }
         }
     }
@@ -100,34 +87,20 @@ fn calls_without_a_valid_token_are_unauthenticated() {
     let mut state = State::default();
     let revoked = state.create_token(Role::Admin, AllowList::ANY, None);
     let expired = state.create_token(Role::Admin, AllowList::ANY, Some(1000));
-    let Principal::Token(id) = revoked else {
-        unreachable!("a token")
-    };
+    let Principal::Token(id) = revoked else { unreachable!("a token") };
     let revoke = Command::Access(Box::new(AccessChange::RevokeToken { id }));
     assert_eq!(state.apply_one(CLUSTER_KEY, revoke), Ok(Reply::Done));
     state.now = 1000;
     assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
-    for principal in [
-        revoked,
-        expired,
-        Principal::Token(0),
-        Principal::Token(77),
-        Principal::Key { epoch: 1 },
-    ] {
+    for principal in [revoked, expired, Principal::Token(0), Principal::Token(77), Principal::Key { epoch: 1 }] {
         let read = Access::read(&state.tables, principal).expect("readable");
-        assert!(
-            matches!(read, Err(Rejection::Unauthenticated { .. })),
-            "{principal:?}: {read:?}"
-        );
+        assert!(matches!(read, Err(Rejection::Unauthenticated { .. })), "{principal:?}: {read:?}");
         for call in Call::ALL {
             let Some(command) = command(*call, "shop", 1) else {
                 continue;
             };
             let reply = state.clone().apply_one(principal, command);
-            assert!(
-                matches!(reply, Err(Rejection::Unauthenticated { .. })),
-                "{principal:?} {call:?}: {reply:?}"
-            );
+            assert!(matches!(reply, Err(Rejection::Unauthenticated { .. })), "{principal:?} {call:?}: {reply:?}");
         }
     }
 }
@@ -137,25 +110,11 @@ fn calls_without_a_valid_token_are_unauthenticated() {
 fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
     let mut state = State::default();
     assert!(state.apply_one(CLUSTER_KEY, submit("shop")).is_ok());
-    let trigger = Command::Trigger {
-        task: TaskRef::Id(TaskId(1)),
-        params: Vec::new(),
-    };
+    let trigger = Command::Trigger { task: TaskRef::Id(TaskId(1)), params: Vec::new() };
     assert!(state.apply_one(CLUSTER_KEY, trigger).is_ok());
     let mut counts = BTreeMap::new();
-    for role in [
-        Role::Viewer,
-        Role::Runner,
-        Role::Submitter,
-        Role::Operator,
-        Role::Admin,
-        Role::Worker,
-    ] {
-        for namespaces in [
-            AllowList::ANY,
-            AllowList::from_names(["shop"]),
-            AllowList::from_names(["office"]),
-        ] {
+    for role in [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Admin, Role::Worker] {
+        for namespaces in [AllowList::ANY, AllowList::from_names(["shop"]), AllowList::from_names(["office"])] {
             if role == Role::Admin && !namespaces.is_any() {
                 continue;
             }
@@ -183,27 +142,19 @@ fn each_role_can_make_its_calls_in_its_namespaces_and_no_others() {
                 } else {
                     // About an id, the answer is the one for an id that does not exist.
                     let missing = command(call, "shop", 88).map(|asked| state.clone().apply_one(caller, asked));
-                    let worded = reply
-                        .as_ref()
-                        .map_err(|reject| reject.to_string().replacen('1', "88", 1));
+                    let worded = reply.as_ref().map_err(|reject| reject.to_string().replacen('1', "88", 1));
                     let missing = missing.expect("the same call");
                     assert_eq!(worded, missing.as_ref().map_err(ToString::to_string), "{context}");
                     let is_hidden = matches!(
                         reply,
                         Err(Rejection::NotFound { .. } | Rejection::UnknownName { .. } | Rejection::Denied { .. })
                     );
-                    assert!(
-                        is_hidden || matches!(call, Call::Login | Call::Connect),
-                        "{context}: {reply:?}"
-                    );
+                    assert!(is_hidden || matches!(call, Call::Login | Call::Connect), "{context}: {reply:?}");
                     "hidden"
                 };
                 *counts.entry(outcome).or_insert(0) += 1;
             }
         }
     }
-    assert!(
-        counts.len() == 3 && counts.values().all(|count| *count > 20),
-        "{counts:?}"
-    );
+    assert!(counts.len() == 3 && counts.values().all(|count| *count > 20), "{counts:?}");
 }

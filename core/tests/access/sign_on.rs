@@ -28,20 +28,12 @@ pub(super) fn set_provider(generation: u64, rules: &[Rule]) -> Command {
         generation,
         ..Provider::default()
     };
-    Command::Access(Box::new(AccessChange::SetProvider {
-        name: "id".into(),
-        provider,
-        secret: None,
-    }))
+    Command::Access(Box::new(AccessChange::SetProvider { name: "id".into(), provider, secret: None }))
 }
 
 pub(super) fn sign_on(generation: u64, subject: &str, groups: &[&str]) -> Command {
     let claims = groups.iter().map(|group| ("groups".into(), (*group).into())).collect();
-    let person = Person {
-        provider: "id".into(),
-        subject: subject.into(),
-        claims,
-    };
+    let person = Person { provider: "id".into(), subject: subject.into(), claims };
     Command::Access(Box::new(AccessChange::SignOn {
         person,
         name: subject.into(),
@@ -77,19 +69,13 @@ fn a_role_does_not_spread_to_the_namespaces_of_another_rule() {
         for command in [Some(submit(namespace)), command(Call::Trigger, namespace, 1)] {
             assert!(state.apply_one(CLUSTER_KEY, command.expect("a change")).is_ok());
         }
-        let (both, only_shop) = (
-            state.sign_on("ann", &["staff", "shop"]),
-            state.sign_on("bob", &["shop"]),
-        );
+        let (both, only_shop) = (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["shop"]));
         for call in Call::ALL {
             let Some(command) = command(*call, namespace, 1) else {
                 continue;
             };
             let outcome = |caller| {
-                state
-                    .clone()
-                    .apply_one(caller, command.clone())
-                    .map_err(|refusal| std::mem::discriminant(&refusal))
+                state.clone().apply_one(caller, command.clone()).map_err(|refusal| std::mem::discriminant(&refusal))
             };
             assert_eq!(outcome(both), outcome(only_shop), "{call:?} in {namespace}");
         }
@@ -108,27 +94,16 @@ fn a_sign_on_needs_a_node_a_rule_and_the_current_provider() {
         assert!(matches!(reply, Err(Rejection::Denied { .. })), "{reply:?}");
     }
     for stale in [sign_on(0, "ann", &["staff"]), set_provider(1, &[])] {
-        assert!(matches!(
-            state.apply_one(CLUSTER_KEY, stale),
-            Err(Rejection::Changed { .. })
-        ));
+        assert!(matches!(state.apply_one(CLUSTER_KEY, stale), Err(Rejection::Changed { .. })));
     }
 }
 
 #[test]
 fn tokens_end_with_their_rule_their_time_or_too_many_newer_ones() {
     let mut state = State::with_provider();
-    let (ann, bob) = (
-        state.sign_on("ann", &["staff", "shop"]),
-        state.sign_on("bob", &["staff"]),
-    );
-    let many: Vec<_> = (0..=limits::PERSON_TOKENS_MAX)
-        .map(|_| state.sign_on("an", &["staff"]))
-        .collect();
-    assert_eq!(
-        [ann, many[0], many[1]].map(|token| state.is_valid(token)),
-        [true, false, true]
-    );
+    let (ann, bob) = (state.sign_on("ann", &["staff", "shop"]), state.sign_on("bob", &["staff"]));
+    let many: Vec<_> = (0..=limits::PERSON_TOKENS_MAX).map(|_| state.sign_on("an", &["staff"])).collect();
+    assert_eq!([ann, many[0], many[1]].map(|token| state.is_valid(token)), [true, false, true]);
     assert!(state.apply_one(CLUSTER_KEY, set_provider(2, &RULES[1..])).is_ok());
     assert_eq!([ann, bob].map(|token| state.is_valid(token)), [false, true]);
     state.now = limits::SESSION_LIFETIME_MS as i64;

@@ -55,25 +55,13 @@ fn t(ms: i64) -> Timestamp {
 }
 
 const RUN: RunId = RunId::new(TaskId(42), 3);
-const TOKEN: AttemptToken = AttemptToken {
-    index: 1000,
-    position: 7,
-};
-const SESSION: SessionId = SessionId(AttemptToken {
-    index: 900,
-    position: 1,
-});
+const TOKEN: AttemptToken = AttemptToken { index: 1000, position: 7 };
+const SESSION: SessionId = SessionId(AttemptToken { index: 900, position: 1 });
 
-const TRACE: TraceContext = TraceContext {
-    trace: 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c,
-    span: 0xb7ad_6b71_6920_3331,
-    sampled: true,
-};
+const TRACE: TraceContext =
+    TraceContext { trace: 0x0af7_6519_16cd_43dd_8448_eb21_1c80_319c, span: 0xb7ad_6b71_6920_3331, sampled: true };
 
-const POSITION: JournalPosition = JournalPosition {
-    length: 12,
-    head: [0xab; 16],
-};
+const POSITION: JournalPosition = JournalPosition { length: 12, head: [0xab; 16] };
 
 fn spec() -> TaskSpec {
     let pairs = [
@@ -96,11 +84,7 @@ fn spec() -> TaskSpec {
         site: ExecutionLocation::Machine,
         bytes: vec![1, 2],
     };
-    let schedule = Schedule::Cron {
-        expr: "0 3 * * *".into(),
-        zone: "Europe/Zurich".into(),
-        dst: DstPolicy::Skip,
-    };
+    let schedule = Schedule::Cron { expr: "0 3 * * *".into(), zone: "Europe/Zurich".into(), dst: DstPolicy::Skip };
     TaskSpec {
         name: Some("backup".into()),
         labels: BTreeMap::from([("app".into(), "db".into())]),
@@ -154,11 +138,7 @@ fn status() -> TaskStatus {
         is_orphan: true,
         dependents: 2,
         next: NextRun::At(t(2000)),
-        pause: Some(Pause {
-            note: "n".into(),
-            until: Some(t(9000)),
-            since: t(8000),
-        }),
+        pause: Some(Pause { note: "n".into(), until: Some(t(9000)), since: t(8000) }),
         last_scheduled: Some(t(1000)),
         runs_created: 3,
         newest_run: 3,
@@ -169,20 +149,10 @@ fn status() -> TaskStatus {
         failed: 2,
         recent: recent_activity(),
         finished_kept: 1,
-        oldest: [
-            Some(sched_core::task::RetentionCursor {
-                number: 2,
-                ended_at: t(8),
-            }),
-            None,
-        ],
+        oldest: [Some(sched_core::task::RetentionCursor { number: 2, ended_at: t(8) }), None],
         current: [
             None,
-            Some(sched_core::task::CurrentRun {
-                number: 2,
-                scheduled_at: t(7),
-                is_overdue: true,
-            }),
+            Some(sched_core::task::CurrentRun { number: 2, scheduled_at: t(7), is_overdue: true }),
             None,
             None,
         ],
@@ -221,19 +191,13 @@ fn run() -> Run {
     Run {
         id: RUN,
         generation: 9,
-        origin: RunOrigin::Manual(Some(RequestKey::Caller {
-            namespace: "default".into(),
-            key: "k".into(),
-        })),
+        origin: RunOrigin::Manual(Some(RequestKey::Caller { namespace: "default".into(), key: "k".into() })),
         scheduled_at: t(1000),
         policy: policy().run,
         namespace: "default".into(),
         params: vec![("K".into(), "v".into())],
         inputs: vec![("a".into(), b"r".to_vec())],
-        state: RunState::Running {
-            token: TOKEN,
-            session: SESSION,
-        },
+        state: RunState::Running { token: TOKEN, session: SESSION },
         stopping: Some(RunState::Terminated),
         has_left_group: true,
         time_before_jitter: Some(t(950)),
@@ -257,10 +221,7 @@ fn run() -> Run {
             journal_length: 12,
             is_prefetched: true,
             is_reported: true,
-            usage: Some(ResourceUsage {
-                cpu_ms: 7,
-                memory_peak_bytes: 4096,
-            }),
+            usage: Some(ResourceUsage { cpu_ms: 7, memory_peak_bytes: 4096 }),
         }],
         assigned_at: Some(t(1001)),
         started_at: Some(t(1002)),
@@ -276,12 +237,7 @@ fn run() -> Run {
         result: b"done".to_vec(),
         by: "alice".into(),
         trace: Some(TRACE),
-        child: Some(Child {
-            parent: 1,
-            worker: "w".into(),
-            is_skipped: true,
-            lost_until: Some(t(7)),
-        }),
+        child: Some(Child { parent: 1, worker: "w".into(), is_skipped: true, lost_until: Some(t(7)) }),
         children: Some(Children {
             first: 2,
             total: 15,
@@ -293,11 +249,7 @@ fn run() -> Run {
             stop_after: Some(6),
             is_stopped: true,
         }),
-        needs: vec![Need {
-            task: TaskId(3),
-            at: Some(t(900)),
-            met_by: Some(4),
-        }],
+        needs: vec![Need { task: TaskId(3), at: Some(t(900)), met_by: Some(4) }],
     }
 }
 
@@ -338,11 +290,7 @@ fn config() -> Config {
     config
 }
 
-const AUDIT: AuditLogPosition = AuditLogPosition {
-    first: 1,
-    next: 3,
-    hash: [9; 32],
-};
+const AUDIT: AuditLogPosition = AuditLogPosition { first: 1, next: 3, hash: [9; 32] };
 
 fn problem() -> Problem {
     let report = Report {
@@ -360,17 +308,11 @@ fn problem() -> Problem {
     }
 }
 
-const EXCHANGE: TokenExchangeTerms = TokenExchangeTerms {
-    uses_left: 1,
-    lifetime_ms: Some(2),
-};
+const EXCHANGE: TokenExchangeTerms = TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(2) };
 
 fn provider() -> Provider {
-    let grant = Grant {
-        role: Role::Runner,
-        namespaces: AllowList::from_names(["shop"]),
-        tasks: AllowList::from_names(["t"]),
-    };
+    let grant =
+        Grant { role: Role::Runner, namespaces: AllowList::from_names(["shop"]), tasks: AllowList::from_names(["t"]) };
     let claims = person().claims.into_iter().collect();
     Provider {
         issuer: "https://id".into(),
@@ -383,11 +325,7 @@ fn provider() -> Provider {
 }
 
 fn person() -> Person {
-    Person {
-        provider: "id".into(),
-        subject: "7".into(),
-        claims: [("groups".into(), "ops".into())].into(),
-    }
+    Person { provider: "id".into(), subject: "7".into(), claims: [("groups".into(), "ops".into())].into() }
 }
 
 fn rights() -> Rights {
@@ -416,11 +354,7 @@ fn rules() -> NamespaceRules {
 }
 
 fn sealed_value() -> EncryptedValue {
-    EncryptedValue {
-        epoch: 1,
-        salt: [3; 16],
-        ciphertext: vec![4, 5],
-    }
+    EncryptedValue { epoch: 1, salt: [3; 16], ciphertext: vec![4, 5] }
 }
 
 fn assert_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind, value: &T) {
@@ -432,9 +366,8 @@ fn assert_golden<T: Serialize + DeserializeOwned + PartialEq + Debug>(kind: Kind
     }
     let stored = std::fs::read_to_string(&file).unwrap_or_else(|e| panic!("{}: {e}", file.display()));
     let stored = stored.trim_end();
-    let bytes: Vec<u8> = (0..stored.len() / 2)
-        .map(|i| u8::from_str_radix(&stored[2 * i..2 * i + 2], 16).expect("hex"))
-        .collect();
+    let bytes: Vec<u8> =
+        (0..stored.len() / 2).map(|i| u8::from_str_radix(&stored[2 * i..2 * i + 2], 16).expect("hex")).collect();
     // Also before an update: a sample may gain variants, but the bytes of a release stay valid.
     let advice = format!("{kind:?}: a released format has changed; see CONTRIBUTING.md");
     let decoded = decode::<T>(kind, &bytes).expect(&advice);
@@ -452,10 +385,7 @@ fn encodings_match_the_golden_files() {
     let items: Vec<CommandWithOrigin> = commands()
         .into_iter()
         .map(|command| CommandWithOrigin {
-            request: Some(RequestKey::Client {
-                expires_at: t(600_000),
-                nonce: 0xfeed,
-            }),
+            request: Some(RequestKey::Client { expires_at: t(600_000), nonce: 0xfeed }),
             content: 5,
             principal: Principal::Token(7),
             address: Some([10, 0, 0, 1].into()),
@@ -463,11 +393,7 @@ fn encodings_match_the_golden_files() {
             command,
         })
         .collect();
-    let entry = Entry {
-        term: 3,
-        now: t(1_700_000_000_000),
-        items,
-    };
+    let entry = Entry { term: 3, now: t(1_700_000_000_000), items };
     assert_golden(Kind::Entry, &entry);
     let items: Vec<EncodedItem> = entry.items.iter().map(CommandWithOrigin::encoded).collect();
     assert_eq!(
@@ -491,27 +417,14 @@ fn encodings_match_the_golden_files() {
     assert_golden(Kind::TaskStatus, &status());
     assert_golden(Kind::Run, &run());
     let followed = sched_core::follow::FollowedRun {
-        origin: Some(RunOrigin::After {
-            run: RUN,
-            scheduled_at: t(1),
-            is_backfill: true,
-        }),
+        origin: Some(RunOrigin::After { run: RUN, scheduled_at: t(1), is_backfill: true }),
         ended_at: t(2),
         params: run().params,
         inputs: run().inputs,
     };
     assert_golden(Kind::FollowedRun, &followed);
-    let action = SpoolAction::Trigger {
-        task: TaskId(1),
-        params: vec![],
-        request: None,
-    };
-    let operation = SpoolOp {
-        accepted_at: t(1),
-        principal: "alice".into(),
-        trace: None,
-        action,
-    };
+    let action = SpoolAction::Trigger { task: TaskId(1), params: vec![], request: None };
+    let operation = SpoolOp { accepted_at: t(1), principal: "alice".into(), trace: None, action };
     assert_golden(Kind::SpoolOp, &operation);
     let session = Session {
         worker: "w".into(),
@@ -537,18 +450,11 @@ fn encodings_match_the_golden_files() {
         temporary: true,
     };
     assert_golden(Kind::Session, &session);
-    assert_golden(
-        Kind::Absent,
-        &sched_core::session::AbsentWorker { since: t(2), session },
-    );
+    assert_golden(Kind::Absent, &sched_core::session::AbsentWorker { since: t(2), session });
     let reply = StoredReply {
         call: Call::Move,
         content: 5,
-        reply: Reply::Session {
-            id: SESSION,
-            bound: TOKEN,
-            dispositions: vec![(RUN, TOKEN, HeldAttemptAction::Kill)],
-        },
+        reply: Reply::Session { id: SESSION, bound: TOKEN, dispositions: vec![(RUN, TOKEN, HeldAttemptAction::Kill)] },
     };
     assert_golden(Kind::Reply, &reply);
     let meta = SchedulerMetadata {
@@ -556,20 +462,13 @@ fn encodings_match_the_golden_files() {
         last_task: 2,
         shutdown: Some("m".into()),
         lost: 3,
-        clock_reset: Some(ClockReset {
-            from: t(9),
-            to: t(1),
-            principal: "alice".into(),
-        }),
+        clock_reset: Some(ClockReset { from: t(9), to: t(1), principal: "alice".into() }),
         last_access_token: 7,
         notice_tail: 3,
         level: 1,
         next_level: Some((2, t(5))),
         restored_from: Some(t(6)),
-        burst: Some(BacklogPeriod {
-            since: t(7),
-            last: t(8),
-        }),
+        burst: Some(BacklogPeriod { since: t(7), last: t(8) }),
         history: 7,
         audit: [AuditLogPosition::default(), AUDIT],
         failing: 8,
@@ -580,38 +479,17 @@ fn encodings_match_the_golden_files() {
     };
     assert_golden(Kind::Meta, &meta);
     assert_golden(Kind::Minute, &minute());
-    let fact = LedgerLineContent::Missed {
-        first: t(1),
-        last: t(2),
-        count: 2,
-        reason: "old".into(),
-    };
+    let fact = LedgerLineContent::Missed { first: t(1), last: t(2), count: 2, reason: "old".into() };
     assert_golden(Kind::LedgerLine, &LedgerLine { at: t(1), fact });
-    let span = sched_core::outcomes::Span {
-        first: t(1),
-        last: t(5),
-        count: 3,
-        outcome: OccurrenceOutcome::Failed,
-    };
+    let span = sched_core::outcomes::Span { first: t(1), last: t(5), count: 3, outcome: OccurrenceOutcome::Failed };
     assert_golden(Kind::Outcomes, &sched_core::outcomes::OutcomeRecord::new(t(6), &[span]));
     assert_golden(Kind::Config, &config());
-    let calendar = Calendar {
-        spec: calendar(),
-        generation: 8,
-        changed_at: t(9),
-    };
+    let calendar = Calendar { spec: calendar(), generation: 8, changed_at: t(9) };
     assert_golden(Kind::Calendar, &calendar);
     assert_golden(Kind::CalendarCount, &3u64);
     let status = SourceStatus::after_success(t(1)).after_failure(t(2), "p");
     assert_golden(Kind::SourceStatus, &status);
-    assert_golden(
-        Kind::GroupCapacity,
-        &GroupCapacity {
-            taken: 2,
-            blocked: 3,
-            reserved: 1,
-        },
-    );
+    assert_golden(Kind::GroupCapacity, &GroupCapacity { taken: 2, blocked: 3, reserved: 1 });
     let mut starts = sched_core::rate::StartLog::default();
     starts.add(sched_core::rate::Rate::parse("5/s").expect("a rate"), t(1));
     starts.hold(t(2), 3);
@@ -621,20 +499,10 @@ fn encodings_match_the_golden_files() {
     assert_golden(Kind::NameEntry, &TaskId(7));
     assert_golden(Kind::WorkerEntry, &SESSION);
     assert_golden(Kind::JournalEntry, &SESSION);
-    let drained = DrainedWorker {
-        worker: "w".into(),
-        since: t(1),
-        by: "ops".into(),
-        note: "disk".into(),
-    };
+    let drained = DrainedWorker { worker: "w".into(), since: t(1), by: "ops".into(), note: "disk".into() };
     assert_golden(Kind::Drained, &drained);
-    let event = Event::End {
-        state: RunState::Failed,
-        reason: "r".into(),
-        exit_code: Some(1),
-        attempts: 2,
-        scheduled_at: t(1),
-    };
+    let event =
+        Event::End { state: RunState::Failed, reason: "r".into(), exit_code: Some(1), attempts: 2, scheduled_at: t(1) };
     let notice = Notification {
         to: NotifyTarget::Address("http://x".into()),
         report: problem().report,
@@ -644,12 +512,8 @@ fn encodings_match_the_golden_files() {
     };
     assert_golden(Kind::Notice, &notice);
     assert_golden(Kind::Problem, &problem());
-    let channel = Channel {
-        name: "ops".into(),
-        format: Format::Ntfy,
-        destination: "https://x".into(),
-        changed_at: t(5),
-    };
+    let channel =
+        Channel { name: "ops".into(), format: Format::Ntfy, destination: "https://x".into(), changed_at: t(5) };
     assert_golden(Kind::Channel, &channel);
 }
 
@@ -669,10 +533,7 @@ fn encodings_of_access_records_match_the_golden_files() {
     };
     assert_golden(Kind::AccessToken, &token);
     assert_golden(Kind::Provider, &provider());
-    let namespace = Namespace {
-        rules: rules(),
-        generation: 6,
-    };
+    let namespace = Namespace { rules: rules(), generation: 6 };
     assert_golden(Kind::Namespace, &namespace);
     assert_golden(Kind::TaskCount, &3u64);
     let secret = Secret {
@@ -707,11 +568,7 @@ fn encodings_of_access_records_match_the_golden_files() {
 #[test]
 fn damaged_entries_are_rejected() {
     let items = commands().into_iter().map(CommandWithOrigin::from_leader).collect();
-    let entry = Entry {
-        term: 3,
-        now: t(1),
-        items,
-    };
+    let entry = Entry { term: 3, now: t(1), items };
     let bytes = encode(Kind::Entry, &entry);
     for i in 0..bytes.len() {
         let mut bad = bytes.clone();

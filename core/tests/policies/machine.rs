@@ -34,10 +34,7 @@ pub(crate) struct Machine {
 
 impl Machine {
     pub(crate) fn new(missed: MissedRunPolicy, overlap: OverlapPolicy, length: i64) -> Self {
-        let schedule = Schedule::Every {
-            every_ms: INTERVAL as u64,
-            anchor: Timestamp::EPOCH,
-        };
+        let schedule = Schedule::Every { every_ms: INTERVAL as u64, anchor: Timestamp::EPOCH };
         let mut machine = Self {
             tables: MemTables::new(),
             index: 0,
@@ -48,12 +45,7 @@ impl Machine {
             started: BTreeMap::new(),
             killed: Vec::new(),
         };
-        let mut policy = Policy {
-            missed,
-            overlap,
-            grace_ms: GRACE as u64,
-            ..Policy::default()
-        };
+        let mut policy = Policy { missed, overlap, grace_ms: GRACE as u64, ..Policy::default() };
         policy.retention.finished_max = 10_000;
         policy.retention.failed_max = 10_000;
         let spec = Box::new(TaskSpec::new(schedule, EncodedAction::default()));
@@ -96,29 +88,20 @@ impl Machine {
         self.running.remove(&run);
         let at = Timestamp::from_millis(now);
         let result = Box::new(RunResult::new(verdict, at, at));
-        let complete = Command::Complete {
-            run,
-            token,
-            session: self.session,
-            position: None,
-            result,
-        };
+        let complete = Command::Complete { run, token, session: self.session, position: None, result };
         self.apply(now, complete);
     }
 
     fn runs(&self) -> Vec<Run> {
         let (from, to) = Key::task_runs_range(TASK, 0);
         let rows = self.tables.scan(Table::Runs, &from, &to, 100_000).expect("readable");
-        rows.iter()
-            .map(|(_, value)| decode(Kind::Run, value).expect("a run"))
-            .collect()
+        rows.iter().map(|(_, value)| decode(Kind::Run, value).expect("a run")).collect()
     }
 
     fn fire(&mut self, now: i64, leader_since: i64) {
         loop {
-            let status: TaskStatus = read_record(&self.tables, &Key::Status(TASK), Kind::TaskStatus)
-                .expect("readable")
-                .expect("the task");
+            let status: TaskStatus =
+                read_record(&self.tables, &Key::Status(TASK), Kind::TaskStatus).expect("readable").expect("the task");
             let none = Calendars::default();
             let mut due = Occurrences::new(&self.recurrence, &none);
             let Some(item) = plan_fire(TASK, &status, &mut due, Timestamp::from_millis(now)) else {
@@ -152,12 +135,8 @@ impl Machine {
 
 impl World for Machine {
     fn step(&mut self, now: i64, leader_since: i64) {
-        let over: Vec<(RunId, AttemptToken)> = self
-            .running
-            .iter()
-            .filter(|(_, (end, _))| *end <= now)
-            .map(|(run, (_, token))| (*run, *token))
-            .collect();
+        let over: Vec<(RunId, AttemptToken)> =
+            self.running.iter().filter(|(_, (end, _))| *end <= now).map(|(run, (_, token))| (*run, *token)).collect();
         for (run, token) in over {
             self.complete(now, run, token, Verdict::Success);
         }

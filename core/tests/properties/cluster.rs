@@ -116,9 +116,7 @@ pub(crate) fn take_effects(runner: &mut ScriptRunner) -> Effects {
             match effect {
                 LeaderHint::RunClosed { run, state } => {
                     effects.ended.push((key(run), state == RunState::Finished));
-                    effects
-                        .cancelled
-                        .extend((state == RunState::Terminated).then_some(key(run)));
+                    effects.cancelled.extend((state == RunState::Terminated).then_some(key(run)));
                 }
                 LeaderHint::Heartbeat { run, .. } => effects.heartbeats.push(key(run)),
                 _ => {}
@@ -182,21 +180,18 @@ impl Records {
         let runs = self.all::<Run>(Table::Runs, everything(), Record::Run);
         let notifications = self.all::<Notification>(Table::Notices, Key::notices_range_from(0), Record::Notice);
         let event = |(_, notification): (_, Notification)| match notification.event {
-            Event::Problem {
-                id,
-                stage: Stage::Closed,
-                ..
-            } if notification.report.text.starts_with("has recovered") => Some((id.subject.parse().ok()?, "recovery")),
+            Event::Problem { id, stage: Stage::Closed, .. }
+                if notification.report.text.starts_with("has recovered") =>
+            {
+                Some((id.subject.parse().ok()?, "recovery"))
+            }
             _ => None,
         };
         State {
             now,
             is_shut_down: self.meta().shutdown.is_some(),
             tasks: ids.map(|id| (id, self.show_task(id))).collect(),
-            runs: runs
-                .iter()
-                .map(|(_, run)| (key(run.id), show_run(run, &usable)))
-                .collect(),
+            runs: runs.iter().map(|(_, run)| (key(run.id), show_run(run, &usable))).collect(),
             workers: sessions().map(|s| (s.worker.clone(), is_in_contact(s))).collect(),
             notifications: notifications.into_iter().filter_map(event).collect(),
             records: self,
@@ -314,12 +309,7 @@ impl Records {
         }
         let planned = self.plan_move(id, words, now)?;
         let (recurrence, calendars) = (compile(&spec), self.calendars(&spec));
-        if plan::keeps_due_cursor(
-            &status,
-            (&stored, &spec),
-            &Occurrences::new(&recurrence, &calendars),
-            time(now),
-        ) {
+        if plan::keeps_due_cursor(&status, (&stored, &spec), &Occurrences::new(&recurrence, &calendars), time(now)) {
             return Some(format!("gen={} next={}", status.generation, next_word(status.next)));
         }
         Some(planned)
@@ -429,10 +419,10 @@ impl Records {
                 let (mut spec, mut status) = self.task(*id).expect("a task");
                 spec.bounds.calendars.clear();
                 // A need outlives its task, and then no file can state it.
-                status.policy.needs.retain(|name| {
-                    self.get::<TaskId>(&Key::Name(&spec.namespace, name), Record::NameEntry)
-                        .is_some()
-                });
+                status
+                    .policy
+                    .needs
+                    .retain(|name| self.get::<TaskId>(&Key::Name(&spec.namespace, name), Record::NameEntry).is_some());
                 let (spec, policy, first) = (Box::new(spec), Box::new(status.policy), NextRun::At(time(now + 1)));
                 let items = vec![CommandWithOrigin::from_leader(Command::Submit { spec, policy, first })];
                 let (term, now) = (1, time(now));
@@ -466,14 +456,9 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
         RunState::Failed | RunState::Terminated => Phase::Failed,
         _ => Phase::Waiting,
     };
-    let attempt = run
-        .attempts
-        .last()
-        .filter(|_| matches!(phase, Phase::Executing | Phase::Lost));
+    let attempt = run.attempts.last().filter(|_| matches!(phase, Phase::Executing | Phase::Lost));
     let requirements = WorkerRequirements::from_run(run);
-    let suitable = sessions
-        .iter()
-        .filter(|s| !run.state.is_terminal() && requirements.allows_session(s));
+    let suitable = sessions.iter().filter(|s| !run.state.is_terminal() && requirements.allows_session(s));
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).into_owned();
     state::Run {
         origin,
@@ -486,11 +471,7 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
         follows: run.followed_run().map(key),
         is_needing: run.has_unmet_needs() && !run.state.is_terminal(),
         result: text(&run.result),
-        inputs: run
-            .inputs
-            .iter()
-            .map(|(name, result)| (name.clone(), text(result)))
-            .collect(),
+        inputs: run.inputs.iter().map(|(name, result)| (name.clone(), text(result))).collect(),
         attempts: run.attempts_count,
         attempt: attempt.map(|attempt| (attempt.token.to_string(), attempt.worker.clone())),
         is_stopping: run.stopping.is_some(),
@@ -513,20 +494,14 @@ fn show_line(line: LedgerLineContent) -> Option<Outcome> {
         }
         LedgerLineContent::Missed { first, last, count, .. } => (first, last, count, OutcomeKind::Missed),
         LedgerLineContent::Closed { first, last, count, .. } => (first, last, count, OutcomeKind::Skipped),
-        LedgerLineContent::Skipped {
-            scheduled_at: at,
-            reason,
-        } if reason.contains("overlap") => (at, at, 1, OutcomeKind::Overlap),
+        LedgerLineContent::Skipped { scheduled_at: at, reason } if reason.contains("overlap") => {
+            (at, at, 1, OutcomeKind::Overlap)
+        }
         LedgerLineContent::Skipped { scheduled_at: at, .. } => (at, at, 1, OutcomeKind::Skipped),
         _ => return None,
     };
     let (first, last) = (first.as_millis(), last.as_millis());
-    Some(Outcome {
-        first,
-        last,
-        count,
-        kind,
-    })
+    Some(Outcome { first, last, count, kind })
 }
 
 fn fire_line(item: &FireItem, leader_since: i64) -> String {
@@ -577,10 +552,5 @@ fn times_word(times: &[Timestamp]) -> String {
 }
 
 fn missed_word(range: &MissedRange) -> String {
-    format!(
-        "{}..{}/{}",
-        range.first.as_millis(),
-        range.last.as_millis(),
-        range.count
-    )
+    format!("{}..{}/{}", range.first.as_millis(), range.last.as_millis(), range.count)
 }

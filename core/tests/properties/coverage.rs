@@ -16,20 +16,7 @@ const TIMINGS: [(Timing, &str); 2] = [(Timing::Overtaken, "overtaken"), (Timing:
 /// Verbs and policies that are refused for some kinds of schedule, or with others.
 const IMPOSSIBLE: [(&str, &[&str]); 5] = [
     ("rate", &["each_worker", "parallel", "stop_after"]),
-    (
-        "if_exists",
-        &[
-            "every",
-            "cron",
-            "rrule",
-            "manual",
-            "after",
-            "after_each",
-            "needs",
-            "backfill",
-            "submit-again",
-        ],
-    ),
+    ("if_exists", &["every", "cron", "rrule", "manual", "after", "after_each", "needs", "backfill", "submit-again"]),
     ("needs", &["now", "at", "before", "manual", "after", "after_each"]),
     ("backfill", &["now", "at", "before", "manual", "after", "after_each"]),
     ("move", &["now", "cron", "manual", "after_each"]),
@@ -50,13 +37,7 @@ impl Coverage {
         let features: Vec<_> = verbs.chain(policy_names()).collect();
         let mut missing = BTreeSet::new();
         for a in &features {
-            missing.extend(
-                features
-                    .iter()
-                    .chain(&SCHEDULES)
-                    .filter(|b| a != *b)
-                    .map(|b| pair(a, b)),
-            );
+            missing.extend(features.iter().chain(&SCHEDULES).filter(|b| a != *b).map(|b| pair(a, b)));
         }
         for (verb, schedules) in IMPOSSIBLE {
             missing.retain(|found| schedules.iter().all(|schedule| pair(verb, schedule) != *found));
@@ -67,11 +48,7 @@ impl Coverage {
 
     pub(crate) fn add(&mut self, trace: &Trace) {
         let mut lives: BTreeMap<u64, BTreeSet<&'static str>> = BTreeMap::new();
-        for event in trace
-            .events
-            .iter()
-            .filter(|event| !event.verb.is_empty() && !event.effects.is_refused)
-        {
+        for event in trace.events.iter().filter(|event| !event.verb.is_empty() && !event.effects.is_refused) {
             let is_concerned = |id: u64| match event.task {
                 Some(named) => named == id,
                 None if event.verb == "retention" => event.line.split(' ').any(|word| word == id.to_string()),
@@ -84,15 +61,9 @@ impl Coverage {
                 life.extend(present.iter().copied().chain(schedule_name(event)));
                 present.extend(life.iter().copied().filter(|name| schedule_name(event) == Some(name)));
                 let policies: Vec<_> = policy_names().filter(|name| task.definition.states(name)).collect();
-                let changed = if matches!(event.command(), "submit" | "update") {
-                    &policies[..]
-                } else {
-                    &[]
-                };
+                let changed = if matches!(event.command(), "submit" | "update") { &policies[..] } else { &[] };
                 for a in &present {
-                    life.iter()
-                        .chain(&policies)
-                        .for_each(|b| _ = self.missing.remove(&pair(a, b)));
+                    life.iter().chain(&policies).for_each(|b| _ = self.missing.remove(&pair(a, b)));
                 }
                 for a in changed {
                     policies.iter().for_each(|b| _ = self.missing.remove(&pair(a, b)));
@@ -105,9 +76,7 @@ impl Coverage {
 fn timing_name(event: &Event) -> Option<&'static str> {
     let is_call =
         event.task.is_some() && !matches!(event.command(), "assign" | "grant" | "expand" | "complete" | "explain");
-    let found = TIMINGS
-        .into_iter()
-        .find(|(timing, _)| *timing == event.timing && is_call);
+    let found = TIMINGS.into_iter().find(|(timing, _)| *timing == event.timing && is_call);
     found.map(|(_, name)| name)
 }
 

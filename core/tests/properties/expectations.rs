@@ -82,9 +82,7 @@ fn for_each_event<'a>(trace: &'a Trace, mut check: impl FnMut(&'a Event) -> Resu
 fn sets_schedule(event: &Event, id: u64) -> bool {
     match (event.before.tasks.get(&id), event.after.tasks.get(&id)) {
         (Some(old), Some(new)) if old.state != "SPOOLED" => {
-            let is_asked = ["update-schedule", "move", "restore"]
-                .iter()
-                .any(|verb| event.is_accepted(verb));
+            let is_asked = ["update-schedule", "move", "restore"].iter().any(|verb| event.is_accepted(verb));
             // `H` in a cron expression depends on the name.
             let is_renamed = old.name != new.name && new.kind == Kind::Recurring;
             is_renamed || is_asked && event.task == Some(id) && !old.definition.has_same_schedule(&new.definition)
@@ -96,10 +94,7 @@ fn sets_schedule(event: &Event, id: u64) -> bool {
 /// The invariants of `core::check` hold, nothing panics, and the leader's duties come to rest.
 fn invariants_hold(trace: &Trace) -> Verdict {
     let at = trace.events.len();
-    let violation = |(_, message): &(_, String)| Violation {
-        at,
-        message: message.clone(),
-    };
+    let violation = |(_, message): &(_, String)| Violation { at, message: message.clone() };
     trace.panic.as_ref().map(violation).map_or(Ok(()), Err)
 }
 
@@ -107,10 +102,7 @@ fn invariants_hold(trace: &Trace) -> Verdict {
 fn paused_task_starts_nothing(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (id, ..) in event.tasks().filter(|(_, old, new)| old.is_paused && new.is_paused) {
-            ensure!(
-                event.started_runs().all(|(key, _)| key.0 != id),
-                "a run of paused task {id} starts"
-            );
+            ensure!(event.started_runs().all(|(key, _)| key.0 != id), "a run of paused task {id} starts");
             let has_new_run = event.new_runs(id).any(|(_, run)| run.origin == Origin::Schedule);
             ensure!(!has_new_run, "the schedule of paused task {id} creates a run");
         }
@@ -139,9 +131,7 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
             let (account, old) = (accounts.entry(*id).or_default(), event.before.tasks.get(id));
             let old = old.filter(|old| recurs(old));
             if let Some(old) = old.filter(|old| now > event.before.now && old.count.is_none_or(|n| account.count < n)) {
-                account
-                    .open
-                    .extend(old.definition.occurrences(event.before.now + 1, now));
+                account.open.extend(old.definition.occurrences(event.before.now + 1, now));
             }
             // The missed range of a replaced schedule can enclose a time that only the new one has.
             let mut only_new = BTreeSet::new();
@@ -166,10 +156,7 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
                 let times = account.open.range(range).chain(optional);
                 let times: BTreeSet<i64> = times.filter(|at| !account.decided.contains(at)).copied().collect();
                 let found = times.len() as u64;
-                ensure!(
-                    found == outcome.count,
-                    "task {id} records {outcome:?}, but {found} such occurrences are open"
-                );
+                ensure!(found == outcome.count, "task {id} records {outcome:?}, but {found} such occurrences are open");
                 account.open.retain(|at| !times.contains(at));
                 account.decided.extend(times);
             }
@@ -177,12 +164,7 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
                 account.count += 1;
                 account.decided.extend(account.open.pop_first());
             }
-            if event
-                .before
-                .tasks
-                .get(id)
-                .is_some_and(|old| old.kind != Kind::Recurring)
-            {
+            if event.before.tasks.get(id).is_some_and(|old| old.kind != Kind::Recurring) {
                 account.count = 0;
             }
             // A change takes effect at the instant of its plan, and an occurrence at that instant belongs to the new schedule.
@@ -198,10 +180,7 @@ fn every_occurrence_has_one_outcome(trace: &Trace) -> Verdict {
                 account.open.clear();
             }
             let open = &account.open;
-            ensure!(
-                open.is_empty() || !new.is_up_to_date(now),
-                "task {id} has no outcome for {open:?}"
-            );
+            ensure!(open.is_empty() || !new.is_up_to_date(now), "task {id} has no outcome for {open:?}");
         }
         Ok(())
     })
@@ -217,10 +196,7 @@ fn count_is_never_exceeded(trace: &Trace) -> Verdict {
             // The count begins when the task begins to recur.
             *count = if old.kind == Kind::Recurring { *count + added } else { 0 };
             let limit = old.count.zip(new.count).map_or(u64::MAX, |(old, new)| old.max(new));
-            ensure!(
-                added == 0 || *count <= limit,
-                "task {id} has had {count} of {limit} occurrences"
-            );
+            ensure!(added == 0 || *count <= limit, "task {id} has had {count} of {limit} occurrences");
         }
         Ok(())
     })
@@ -236,11 +212,7 @@ fn no_occurrence_runs_twice(trace: &Trace) -> Verdict {
             }
             for (key, run) in event.new_runs(*id).filter(|(_, run)| run.origin == Origin::Schedule) {
                 let occurrence = (task.kind == Kind::Recurring).then_some(run.scheduled_at);
-                ensure!(
-                    seen.insert((*id, occurrence)),
-                    "run {} repeats an occurrence",
-                    run_word(key)
-                );
+                ensure!(seen.insert((*id, occurrence)), "run {} repeats an occurrence", run_word(key));
             }
         }
         for (key, _) in event.before.runs.iter().filter(|(_, run)| run.phase == Phase::Finished) {
@@ -265,17 +237,10 @@ fn runs_overlap_only_if_allowed(trace: &Trace) -> Verdict {
             if task.may_overlap || task.definition.states("each_worker") {
                 continue;
             }
-            for (other, beside) in event
-                .after
-                .runs_of(key.0)
-                .filter(|(other, run)| *other != key && is_bound(other, run))
+            for (other, beside) in
+                event.after.runs_of(key.0).filter(|(other, run)| *other != key && is_bound(other, run))
             {
-                ensure!(
-                    beside.phase != Phase::Executing,
-                    "run {} starts beside {}",
-                    run_word(key),
-                    run_word(other)
-                );
+                ensure!(beside.phase != Phase::Executing, "run {} starts beside {}", run_word(key), run_word(other));
             }
         }
         Ok(())
@@ -285,35 +250,21 @@ fn runs_overlap_only_if_allowed(trace: &Trace) -> Verdict {
 /// A regular occurrence is not skipped because of a backfill. It waits at most for a run of it that is under way.
 fn backfill_displaces_no_occurrence(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        for (id, _, task) in event
-            .tasks()
-            .filter(|(_, old, _)| old.kind == Kind::Recurring && event.command() == "fire")
+        for (id, _, task) in
+            event.tasks().filter(|(_, old, _)| old.kind == Kind::Recurring && event.command() == "fire")
         {
-            let regular = |state: &State| {
-                state
-                    .runs_of(id)
-                    .filter(|(_, run)| !run.is_backfill && !run.has_ended())
-                    .count()
-            };
+            let regular =
+                |state: &State| state.runs_of(id).filter(|(_, run)| !run.is_backfill && !run.has_ended()).count();
             if regular(&event.before) > 0 || task.is_paused {
                 continue;
             }
             let first_run = event.new_runs(id).find(|(_, run)| !run.has_ended());
-            let is_skipped = event
-                .new_outcomes(id)
-                .iter()
-                .any(|outcome| outcome.kind == OutcomeKind::Overlap);
-            ensure!(
-                !is_skipped || first_run.is_some(),
-                "task {id} skips an occurrence, and has no regular run"
-            );
+            let is_skipped = event.new_outcomes(id).iter().any(|outcome| outcome.kind == OutcomeKind::Overlap);
+            ensure!(!is_skipped || first_run.is_some(), "task {id} skips an occurrence, and has no regular run");
             let is_deferred = first_run.is_some_and(|(_, run)| run.phase == Phase::Waiting);
             let is_under_way = |run: &Run| matches!(run.phase, Phase::Ready | Phase::Blocked | Phase::Executing);
             let is_busy = event.after.runs_of(id).any(|(_, run)| is_under_way(run));
-            ensure!(
-                !is_deferred || is_busy,
-                "task {id} defers an occurrence, and no run is under way"
-            );
+            ensure!(!is_deferred || is_busy, "task {id} defers an occurrence, and no run is under way");
         }
         Ok(())
     })
@@ -328,29 +279,14 @@ fn backfill_leaves_health_alone(trace: &Trace) -> Verdict {
                 |key: &RunKey, run: &Run| event.after.runs.get(key).is_none_or(|new| new.phase != run.phase);
             let mut runs = event.before.runs.iter();
             let has_regular_change = runs.any(|(key, run)| key.0 == id && !run.is_backfill && has_changed(key, run));
-            if has_regular_change
-                || !event
-                    .effects
-                    .ended
-                    .iter()
-                    .any(|(key, _)| key.0 == id && is_backfill(key))
-            {
+            if has_regular_change || !event.effects.ended.iter().any(|(key, _)| key.0 == id && is_backfill(key)) {
                 continue;
             }
             let sent = &event.after.notifications[event.before.notifications.len()..];
-            ensure!(
-                !sent.contains(&(id, "recovery")),
-                "a backfill of task {id} sends `recovery`"
-            );
-            ensure!(
-                old.failing_since == new.failing_since,
-                "a backfill changes whether task {id} is failing"
-            );
+            ensure!(!sent.contains(&(id, "recovery")), "a backfill of task {id} sends `recovery`");
+            ensure!(old.failing_since == new.failing_since, "a backfill changes whether task {id} is failing");
         }
-        ensure!(
-            !event.effects.heartbeats.iter().any(is_backfill),
-            "a backfill sends a heartbeat"
-        );
+        ensure!(!event.effects.heartbeats.iter().any(is_backfill), "a backfill sends a heartbeat");
         Ok(())
     })
 }
@@ -360,16 +296,8 @@ fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
     let mut finished: BTreeSet<(u64, i64)> = BTreeSet::new();
     for_each_event(trace, |event| {
         for (key, is_finished) in &event.effects.ended {
-            let recurs = event
-                .before
-                .tasks
-                .get(&key.0)
-                .is_some_and(|task| task.kind == Kind::Recurring);
-            let run = event
-                .before
-                .runs
-                .get(key)
-                .filter(|run| recurs && run.origin != Origin::Hand);
+            let recurs = event.before.tasks.get(&key.0).is_some_and(|task| task.kind == Kind::Recurring);
+            let run = event.before.runs.get(key).filter(|run| recurs && run.origin != Origin::Hand);
             // The last outcome counts, after `--repeat` or `retry`.
             if let Some(run) = run.filter(|run| run.parent.is_none()) {
                 if *is_finished {
@@ -385,12 +313,7 @@ fn backfill_repeats_nothing_that_finished(trace: &Trace) -> Verdict {
         for (key, run) in event.new_runs(id).filter(|(_, run)| run.origin == Origin::Backfill) {
             let is_repeated =
                 finished.contains(&(id, run.scheduled_at)) && event.after.now - run.scheduled_at < REMEMBERED_MS;
-            ensure!(
-                !is_repeated,
-                "run {} repeats {}, which has finished",
-                run_word(key),
-                run.scheduled_at
-            );
+            ensure!(!is_repeated, "run {} repeats {}, which has finished", run_word(key), run.scheduled_at);
         }
         Ok(())
     })
@@ -431,10 +354,7 @@ fn followed_run_has_one_outcome(trace: &Trace) -> Verdict {
             *open += followed_runs(event, old).count() as i64 - outcomes as i64;
             ensure!(*open >= 0, "task {id} has more outcomes than runs to follow");
             let is_idle = new.next.is_none() && !new.is_paused || new.kind != old.kind;
-            ensure!(
-                *open == 0 || !is_idle,
-                "task {id} has no outcome for {open} runs that it follows"
-            );
+            ensure!(*open == 0 || !is_idle, "task {id} has no outcome for {open} runs that it follows");
         }
         Ok(())
     })
@@ -448,17 +368,12 @@ fn follower_knows_its_day(trace: &Trace) -> Verdict {
             let days = days.entry(id).or_default();
             let run_of = |key: RunKey| event.before.runs.get(&key).or_else(|| event.after.runs.get(&key));
             days.extend(followed_runs(event, old).map(|key| run_of(key).map(|run| run.day)));
-            for (key, run) in event
-                .new_runs(id)
-                .filter(|(_, run)| run.origin == Origin::Schedule && new.kind == old.kind)
+            for (key, run) in
+                event.new_runs(id).filter(|(_, run)| run.origin == Origin::Schedule && new.kind == old.kind)
             {
                 let position = |day| days.iter().position(|other| *other == day);
                 let Some(found) = position(Some(run.day)).or_else(|| position(None)) else {
-                    return Err(format!(
-                        "run {} learns {}, but follows one of {days:?}",
-                        run_word(key),
-                        run.day
-                    ));
+                    return Err(format!("run {} learns {}, but follows one of {days:?}", run_word(key), run.day));
                 };
                 days.remove(found);
             }
@@ -471,14 +386,8 @@ fn follower_knows_its_day(trace: &Trace) -> Verdict {
 fn follower_skips_nothing_by_default(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (id, old, _) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower) {
-            let is_skipped = event
-                .new_outcomes(id)
-                .iter()
-                .any(|outcome| outcome.kind == OutcomeKind::Overlap);
-            ensure!(
-                !is_skipped || old.definition.states("overlap"),
-                "task {id} skips a run that it follows"
-            );
+            let is_skipped = event.new_outcomes(id).iter().any(|outcome| outcome.kind == OutcomeKind::Overlap);
+            ensure!(!is_skipped || old.definition.states("overlap"), "task {id} skips a run that it follows");
         }
         Ok(())
     })
@@ -488,10 +397,7 @@ fn follower_skips_nothing_by_default(trace: &Trace) -> Verdict {
 fn follower_does_not_end_in_silence(trace: &Trace) -> Verdict {
     let mut lines_before: BTreeMap<u64, u64> = BTreeMap::new();
     for_each_event(trace, |event| {
-        for (id, old, new) in event
-            .tasks()
-            .filter(|(_, old, _)| old.kind == Kind::Follower && old.is_active())
-        {
+        for (id, old, new) in event.tasks().filter(|(_, old, _)| old.kind == Kind::Follower && old.is_active()) {
             let is_dequeued = |id| event.after.tasks.get(id).is_some_and(|task| task.state == "TERMINATED");
             if sets_schedule(event, id) {
                 lines_before.remove(&id);
@@ -499,10 +405,7 @@ fn follower_does_not_end_in_silence(trace: &Trace) -> Verdict {
                 lines_before.insert(id, old.ledger_lines);
             }
             let is_silent = new.state == "FINISHED" && lines_before.get(&id) == Some(&new.ledger_lines);
-            ensure!(
-                !is_silent,
-                "task {id} ends with the task that it follows, without a word"
-            );
+            ensure!(!is_silent, "task {id} ends with the task that it follows, without a word");
         }
         Ok(())
     })
@@ -515,10 +418,7 @@ fn follower_gets_the_result(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         for (key, is_finished) in &event.effects.ended {
             let result = event.after.runs.get(key).map(|run| &*run.result);
-            results
-                .entry(*key)
-                .or_default()
-                .push(if *is_finished { result } else { Some("") });
+            results.entry(*key).or_default().push(if *is_finished { result } else { Some("") });
         }
         for (key, run) in event.after.tasks.keys().flat_map(|id| event.new_runs(*id)) {
             let Some(followed) = run.follows else { continue };
@@ -528,12 +428,7 @@ fn follower_gets_the_result(trace: &Trace) -> Verdict {
                 .into_iter()
                 .flatten()
                 .any(|result| result.is_none_or(|result| inputs == [result]));
-            ensure!(
-                fits,
-                "run {} gets {inputs:?} from {}",
-                run_word(key),
-                run_word(followed)
-            );
+            ensure!(fits, "run {} gets {inputs:?} from {}", run_word(key), run_word(followed));
         }
         Ok(())
     })
@@ -543,22 +438,13 @@ fn follower_gets_the_result(trace: &Trace) -> Verdict {
 fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)> {
     let own = &state.tasks[&of.0];
     let run = &state.runs[&of];
-    let at = run
-        .paired_by
-        .unwrap_or_else(|| own.definition.time_before_jitter(run.scheduled_at));
+    let at = run.paired_by.unwrap_or_else(|| own.definition.time_before_jitter(run.scheduled_at));
     let is_named = |task: &Task| task.namespace == own.namespace && task.name.as_deref() == Some(name);
-    let (id, task) = state
-        .tasks
-        .iter()
-        .rfind(|(_, task)| is_named(task) && task.state != "TERMINATED")?;
+    let (id, task) = state.tasks.iter().rfind(|(_, task)| is_named(task) && task.state != "TERMINATED")?;
     let last = (at + task.definition.jitter_ms()).min(task.counted_out_at.unwrap_or(i64::MAX));
     let newest_within = |ms: i64| {
-        let times = state
-            .records
-            .open_times(&task.definition, task.definition.occurrences(last - ms, last));
-        times
-            .into_iter()
-            .rfind(|time| task.definition.time_before_jitter(*time) <= at)
+        let times = state.records.open_times(&task.definition, task.definition.occurrences(last - ms, last));
+        times.into_iter().rfind(|time| task.definition.time_before_jitter(*time) <= at)
     };
     let occurrence = (0..9).find_map(|step| newest_within(60_000 << (3 * step)))?;
     Some((*id, occurrence))
@@ -567,9 +453,7 @@ fn needed_occurrence(state: &State, of: RunKey, name: &str) -> Option<(u64, i64)
 /// Returns the newest run of that occurrence.
 fn needed_run<'a>(state: &'a State, of: RunKey, name: &str) -> Option<(RunKey, &'a Run)> {
     let (id, occurrence) = needed_occurrence(state, of, name)?;
-    state
-        .runs_of(id)
-        .rfind(|(_, run)| run.scheduled_at == occurrence && run.origin != Origin::Hand)
+    state.runs_of(id).rfind(|(_, run)| run.scheduled_at == occurrence && run.origin != Origin::Hand)
 }
 
 /// Returns the results that a run needs, if all those occurrences have finished. One whose run is deleted has none.
@@ -607,19 +491,11 @@ fn run_starts_after_its_needs(trace: &Trace) -> Verdict {
             released.insert(key, results);
         }
         for (key, _) in event.started_runs() {
-            ensure!(
-                !waiting.contains(&key),
-                "run {} starts before its needs are met",
-                run_word(key)
-            );
+            ensure!(!waiting.contains(&key), "run {} starts before its needs are met", run_word(key));
         }
         for (key, results) in &released {
             let inputs = state.runs.get(key).map_or(results, |run| &run.inputs);
-            ensure!(
-                inputs == results,
-                "run {} has {inputs:?}, not {results:?}",
-                run_word(*key)
-            );
+            ensure!(inputs == results, "run {} has {inputs:?}, not {results:?}", run_word(*key));
         }
         Ok(())
     })
@@ -628,11 +504,7 @@ fn run_starts_after_its_needs(trace: &Trace) -> Verdict {
 /// No run waits for needs that are met.
 fn met_needs_release_a_run(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        let runs = event
-            .after
-            .runs
-            .iter()
-            .filter(|(_, run)| run.is_needing && event.line == RELEASED);
+        let runs = event.after.runs.iter().filter(|(_, run)| run.is_needing && event.line == RELEASED);
         for (key, _) in runs {
             ensure!(
                 needed_results(&event.after, *key).is_none(),
@@ -671,20 +543,11 @@ fn needed_run_is_kept(trace: &Trace) -> Verdict {
         }
         let waits = |state: &State, key| state.runs.get(key).is_some_and(|run| run.is_needing);
         for key in old.runs.keys().filter(|key| waits(old, *key) && waits(new, *key)) {
-            for (needed, run) in old.tasks[&key.0]
-                .needs
-                .iter()
-                .filter_map(|name| needed_run(old, *key, name))
-            {
+            for (needed, run) in old.tasks[&key.0].needs.iter().filter_map(|name| needed_run(old, *key, name)) {
                 let is_changed =
                     event.task == Some(needed.0) && matches!(event.command(), "update" | "move" | "dequeue");
                 let is_kept = new.runs.contains_key(&needed) || run.phase != Phase::Finished || is_changed;
-                ensure!(
-                    is_kept,
-                    "run {} is deleted while {} waits for it",
-                    run_word(needed),
-                    run_word(*key)
-                );
+                ensure!(is_kept, "run {} is deleted while {} waits for it", run_word(needed), run_word(*key));
             }
         }
         Ok(())
@@ -725,16 +588,10 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
                 known.insert((id, run.scheduled_at), outcome);
                 touched.push((id, run.scheduled_at));
             }
-            for (number, line) in state.tasks[&id]
-                .ledger
-                .iter()
-                .filter(|(number, line)| old.ledger.get(number) != Some(line))
+            for (number, line) in
+                state.tasks[&id].ledger.iter().filter(|(number, line)| old.ledger.get(number) != Some(line))
             {
-                let outcome = if line.kind == OutcomeKind::Missed {
-                    "missed"
-                } else {
-                    "skipped"
-                };
+                let outcome = if line.kind == OutcomeKind::Missed { "missed" } else { "skipped" };
                 without_start.push((line.last, outcome));
                 without_start.extend((!old.ledger.contains_key(number)).then_some((line.first, outcome)));
             }
@@ -747,15 +604,11 @@ fn outcomes_are_remembered(trace: &Trace) -> Verdict {
         if matches!(event.command(), "retain" | "delete-history") || event.line.starts_with(ENDED) {
             touched.extend(known.keys());
         }
-        for (id, at) in touched
-            .into_iter()
-            .filter(|(id, at)| state.tasks.contains_key(id) && state.now - at < REMEMBERED_MS)
+        for (id, at) in
+            touched.into_iter().filter(|(id, at)| state.tasks.contains_key(id) && state.now - at < REMEMBERED_MS)
         {
             let (found, expected) = (state.records.outcome(id, at), known.get(&(id, at)).copied());
-            ensure!(
-                found == expected,
-                "task {id} remembers {found:?} for {at}, not {expected:?}"
-            );
+            ensure!(found == expected, "task {id} remembers {found:?} for {at}, not {expected:?}");
         }
         Ok(())
     })
@@ -770,35 +623,19 @@ fn revisions_are_the_earlier_definitions(trace: &Trace) -> Verdict {
             .filter(|(id, ..)| event.task == Some(*id) && matches!(event.command(), "update" | "move" | "submit"));
         for (id, old, new) in changed {
             let is_changed = old.definition != new.definition;
-            ensure!(
-                new.revision == old.revision + u64::from(is_changed),
-                "task {id} has revision {}",
-                new.revision
-            );
+            ensure!(new.revision == old.revision + u64::from(is_changed), "task {id} has revision {}", new.revision);
             let kept = event.after.records.revisions(id);
             if is_changed {
                 earlier.insert((id, old.revision), &old.definition);
-                ensure!(
-                    kept.first().is_some_and(|(number, _)| *number == old.revision),
-                    "task {id} loses a revision"
-                );
+                ensure!(kept.first().is_some_and(|(number, _)| *number == old.revision), "task {id} loses a revision");
             }
             for (number, definition) in &kept {
-                ensure!(
-                    earlier.get(&(id, *number)) == Some(&definition),
-                    "revision {number} of task {id} has changed"
-                );
+                ensure!(earlier.get(&(id, *number)) == Some(&definition), "revision {number} of task {id} has changed");
             }
             if event.is_accepted("restore") {
-                let number = event
-                    .line
-                    .split(' ')
-                    .find_map(|word| word.strip_prefix("revision=")?.parse().ok());
+                let number = event.line.split(' ').find_map(|word| word.strip_prefix("revision=")?.parse().ok());
                 let restored = number.and_then(|number| earlier.get(&(id, number)));
-                ensure!(
-                    restored == Some(&&new.definition),
-                    "task {id} differs from the restored revision"
-                );
+                ensure!(restored == Some(&&new.definition), "task {id} differs from the restored revision");
             }
         }
         Ok(())
@@ -814,11 +651,7 @@ fn cancel_of_backfills_spares_other_runs(trace: &Trace) -> Verdict {
         let is_stopped = |run: &Run| run.has_ended() || run.is_stopping;
         for (key, run) in event.before.runs_of(id).filter(|(_, run)| !is_stopped(run)) {
             let stops = event.after.runs.get(&key).is_none_or(is_stopped);
-            ensure!(
-                stops == run.is_backfill,
-                "run {} is treated like one of another origin",
-                run_word(key)
-            );
+            ensure!(stops == run.is_backfill, "run {} is treated like one of another origin", run_word(key));
         }
         Ok(())
     })
@@ -837,10 +670,7 @@ fn waits_for_all_parents(state: &State, id: u64) -> bool {
 fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let state = &event.after;
-        let changes_names = matches!(
-            event.command(),
-            "submit" | "update" | "move" | "dequeue" | "retain" | "drain"
-        );
+        let changes_names = matches!(event.command(), "submit" | "update" | "move" | "dequeue" | "retain" | "drain");
         if !changes_names || state.tasks.values().all(|task| task.parents.is_empty()) {
             return Ok(());
         }
@@ -852,15 +682,10 @@ fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
         }) {
             return Ok(());
         }
-        let copy = state
-            .records
-            .export_to_empty_cluster(exported().map(|(id, _)| *id).collect(), state.now);
+        let copy = state.records.export_to_empty_cluster(exported().map(|(id, _)| *id).collect(), state.now);
         let names = |state: &State, task: &Task| -> BTreeSet<_> {
             let parents = task.parents.iter().filter_map(|id| state.tasks.get(id));
-            parents
-                .filter(|task| task.state != "TERMINATED")
-                .map(|task| task.name.clone())
-                .collect()
+            parents.filter(|task| task.state != "TERMINATED").map(|task| task.name.clone()).collect()
         };
         for (id, task) in exported().filter(|(_, task)| task.is_active() && !task.parents.is_empty()) {
             let loses_parent = event.command() == "dequeue" && task.kind == Kind::Follower;
@@ -869,17 +694,11 @@ fn export_gives_the_same_tasks(trace: &Trace) -> Verdict {
             if !(waits_for_all_parents(state, *id) || was_whole && are_parents_whole) {
                 continue;
             }
-            let twin = copy
-                .tasks
-                .values()
-                .find(|twin| (&twin.namespace, &twin.name) == (&task.namespace, &task.name));
+            let twin = copy.tasks.values().find(|twin| (&twin.namespace, &twin.name) == (&task.namespace, &task.name));
             let Some(twin) = twin else {
                 return Err(format!("an empty cluster refuses the definition of task {id}"));
             };
-            ensure!(
-                names(state, task).is_subset(&names(&copy, twin)),
-                "the copy of task {id} waits for other tasks"
-            );
+            ensure!(names(state, task).is_subset(&names(&copy, twin)), "the copy of task {id} waits for other tasks");
         }
         Ok(())
     })
@@ -890,19 +709,12 @@ fn same_definition_changes_nothing(trace: &Trace) -> Verdict {
     let mut cleared: BTreeSet<String> = BTreeSet::new();
     for_each_event(trace, |event| {
         if event.is_accepted("clear-spool") {
-            let gone = event
-                .before
-                .tasks
-                .iter()
-                .filter(|(id, _)| !event.after.tasks.contains_key(id));
+            let gone = event.before.tasks.iter().filter(|(id, _)| !event.after.tasks.contains_key(id));
             cleared.extend(gone.filter_map(|(_, task)| task.name.clone()));
         }
         let is_cleared = event.line.split(' ').nth(1).is_some_and(|name| cleared.contains(name));
         let is_same = event.before.tasks == event.after.tasks && event.before.runs == event.after.runs;
-        ensure!(
-            event.verb != "submit-again" || is_cleared || is_same,
-            "the same definition changes or creates a task"
-        );
+        ensure!(event.verb != "submit-again" || is_cleared || is_same, "the same definition changes or creates a task");
         Ok(())
     })
 }
@@ -914,17 +726,10 @@ fn newest_run_is_kept(trace: &Trace) -> Verdict {
         |task: &Task| !task.has_ended() || task.name.is_some() && task.state != "TERMINATED" && !task.is_unique();
     for_each_event(trace, |event| {
         retried.extend(event.run().filter(|_| event.is_accepted("retry")));
-        for (id, _, task) in event
-            .tasks()
-            .filter(|(.., task)| stays(task) && event.verb != "delete-history")
-        {
+        for (id, _, task) in event.tasks().filter(|(.., task)| stays(task) && event.verb != "delete-history") {
             let newest = (id, task.newest_run);
             let is_deleted = event.before.runs.contains_key(&newest) && !event.after.runs.contains_key(&newest);
-            ensure!(
-                !is_deleted,
-                "run {} is deleted, and there is no newer one",
-                run_word(newest)
-            );
+            ensure!(!is_deleted, "run {} is deleted, and there is no newer one", run_word(newest));
         }
         // An ended task that expires takes its LOST runs with it.
         if let [(key, _)] = event.effects.ended[..]
@@ -940,10 +745,7 @@ fn newest_run_is_kept(trace: &Trace) -> Verdict {
 /// Returns the runs in a phase that share the group of a run.
 fn group_members(state: &State, of: RunKey, phase: Phase) -> impl Iterator<Item = (RunKey, u32)> {
     let group = |key: &RunKey| Some((&state.tasks[&key.0].namespace, &state.runs[key].group.as_ref()?.0));
-    let members = state
-        .runs
-        .iter()
-        .filter(move |(key, run)| run.phase == phase && group(key) == group(&of));
+    let members = state.runs.iter().filter(move |(key, run)| run.phase == phase && group(key) == group(&of));
     members.filter_map(|(key, run)| Some((*key, run.group.as_ref()?.1)))
 }
 
@@ -957,15 +759,9 @@ fn group_keeps_its_limit(trace: &Trace) -> Verdict {
                 "run {word} starts in {:?}, not {stated:?}",
                 run.group
             );
-            let limits: Vec<u32> = group_members(&event.after, key, Phase::Executing)
-                .map(|(_, limit)| limit)
-                .collect();
+            let limits: Vec<u32> = group_members(&event.after, key, Phase::Executing).map(|(_, limit)| limit).collect();
             let limit = limits.iter().max().copied().unwrap_or(0) as usize;
-            ensure!(
-                limits.len() <= limit,
-                "run {word} is one of {} in a group of {limit}",
-                limits.len()
-            );
+            ensure!(limits.len() <= limit, "run {word} is one of {} in a group of {limit}", limits.len());
         }
         Ok(())
     })
@@ -997,10 +793,7 @@ fn unique_tasks_never_run_together(trace: &Trace) -> Verdict {
             if event.after.runs_of(*id).all(|(_, run)| run.phase != Phase::Executing) {
                 ended.extend(task.has_ended().then_some(id));
             } else if !ended.contains(id) {
-                ensure!(
-                    names.insert((&task.namespace, &task.name)),
-                    "task {id} executes beside its predecessor"
-                );
+                ensure!(names.insert((&task.namespace, &task.name)), "task {id} executes beside its predecessor");
             }
         }
         Ok(())
@@ -1010,19 +803,10 @@ fn unique_tasks_never_run_together(trace: &Trace) -> Verdict {
 /// The answer to a call with `--if-exists` is a task that has yet to start.
 fn unique_call_has_a_start_ahead(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
-        if let Some(id) = event
-            .task
-            .filter(|_| event.is_accepted("submit") && event.line.contains("if_exists"))
-        {
+        if let Some(id) = event.task.filter(|_| event.is_accepted("submit") && event.line.contains("if_exists")) {
             let task = &event.after.tasks[&id];
-            let waits = event
-                .after
-                .runs_of(id)
-                .any(|(_, run)| !has_started(run) && !run.has_ended());
-            ensure!(
-                waits || task.next.is_some() || task.state == "SPOOLED",
-                "task {id} will not start"
-            );
+            let waits = event.after.runs_of(id).any(|(_, run)| !has_started(run) && !run.has_ended());
+            ensure!(waits || task.next.is_some() || task.state == "SPOOLED", "task {id} will not start");
         }
         Ok(())
     })
@@ -1032,10 +816,7 @@ fn unique_call_has_a_start_ahead(trace: &Trace) -> Verdict {
 fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
     for_each_event(trace, |event| {
         let state = &event.after;
-        let blocked = state
-            .runs
-            .iter()
-            .filter(|(_, run)| run.phase == Phase::Blocked && !run.workers.is_empty());
+        let blocked = state.runs.iter().filter(|(_, run)| run.phase == Phase::Blocked && !run.workers.is_empty());
         for (key, _) in blocked.filter(|_| event.line == DISPATCHED) {
             let has_timer = group_members(state, *key, Phase::Blocked)
                 .any(|(key, _)| state.runs[&key].rate_timer > Some(state.now));
@@ -1043,10 +824,7 @@ fn group_with_capacity_blocks_nothing(trace: &Trace) -> Verdict {
                 continue;
             }
             let executing = group_members(state, *key, Phase::Executing).count();
-            let limit = group_members(state, *key, Phase::Blocked)
-                .map(|(_, limit)| limit)
-                .min()
-                .unwrap_or(0);
+            let limit = group_members(state, *key, Phase::Blocked).map(|(_, limit)| limit).min().unwrap_or(0);
             ensure!(
                 executing >= limit as usize,
                 "run {} is blocked, and {executing} of {limit} execute",
@@ -1080,17 +858,10 @@ fn retry_starts_a_waiting_run(trace: &Trace) -> Verdict {
             return Ok(());
         };
         let waits = |state: &State| {
-            let run = state
-                .runs
-                .get(&key)
-                .filter(|run| run.attempts > 0 && run.parent.is_none());
+            let run = state.runs.get(&key).filter(|run| run.attempts > 0 && run.parent.is_none());
             run.is_some_and(|run| matches!(run.phase, Phase::Delayed(until) if until > state.now))
         };
-        ensure!(
-            !waits(&event.before) || !waits(&event.after),
-            "run {} still waits",
-            run_word(key)
-        );
+        ensure!(!waits(&event.before) || !waits(&event.after), "run {} still waits", run_word(key));
         Ok(())
     })
 }
@@ -1102,29 +873,17 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
     let mut begun: BTreeSet<(RunKey, u32)> = BTreeSet::new();
     for_each_event(trace, |event| {
         if let Some(key) = event.run() {
-            let was_executing = event
-                .before
-                .runs
-                .get(&key)
-                .is_some_and(|run| run.phase == Phase::Executing);
+            let was_executing = event.before.runs.get(&key).is_some_and(|run| run.phase == Phase::Executing);
             if event.is_accepted("fail") && was_executing {
                 *failures.entry(key).or_default() += 1;
             } else if event.is_accepted("retry") || event.is_accepted("resolve") {
-                let is_child = |other: &RunKey| {
-                    event
-                        .before
-                        .runs
-                        .get(other)
-                        .is_some_and(|run| run.parent == Some(key.1))
-                };
+                let is_child =
+                    |other: &RunKey| event.before.runs.get(other).is_some_and(|run| run.parent == Some(key.1));
                 failures.retain(|other, _| *other != key && !(other.0 == key.0 && is_child(other)));
             }
         }
         for (key, _) in event.started_runs() {
-            let (failed, tries) = (
-                failures.get(&key).copied().unwrap_or(0),
-                event.after.tasks[&key.0].tries,
-            );
+            let (failed, tries) = (failures.get(&key).copied().unwrap_or(0), event.after.tasks[&key.0].tries);
             ensure!(
                 !begun.insert((key, failed)) || failed < tries,
                 "run {} starts after {failed} of {tries} tries",
@@ -1137,24 +896,12 @@ fn tries_keep_the_present_limit(trace: &Trace) -> Verdict {
 
 /// A refused command changes nothing.
 fn rejection_changes_nothing(trace: &Trace) -> Verdict {
-    for_each_event(trace, |event| {
-        if event.effects.is_refused {
-            changes_nothing(event)
-        } else {
-            Ok(())
-        }
-    })
+    for_each_event(trace, |event| if event.effects.is_refused { changes_nothing(event) } else { Ok(()) })
 }
 
 /// A command that arrives again changes nothing.
 fn repetition_changes_nothing(trace: &Trace) -> Verdict {
-    for_each_event(trace, |event| {
-        if event.is_repetition {
-            changes_nothing(event)
-        } else {
-            Ok(())
-        }
-    })
+    for_each_event(trace, |event| if event.is_repetition { changes_nothing(event) } else { Ok(()) })
 }
 
 fn changes_nothing(event: &Event) -> Result<(), String> {
@@ -1168,12 +915,7 @@ fn namespaces_are_independent(trace: &Trace) -> Verdict {
         let Some(own) = event.task.and_then(|id| event.after.tasks.get(&id)) else {
             return Ok(());
         };
-        for (id, old) in event
-            .before
-            .tasks
-            .iter()
-            .filter(|(_, task)| task.namespace != own.namespace)
-        {
+        for (id, old) in event.before.tasks.iter().filter(|(_, task)| task.namespace != own.namespace) {
             let is_same =
                 event.after.tasks.get(id) == Some(old) && event.before.runs_of(*id).eq(event.after.runs_of(*id));
             ensure!(is_same, "task {id} in namespace {} changes", old.namespace);
@@ -1201,9 +943,7 @@ fn explain_tells_the_future(trace: &Trace) -> Verdict {
                 announced.remove(&id);
             } else if event.verb == "explain" && event.task == Some(id) {
                 let text = event.after.records.explain(id).unwrap_or_default();
-                let due = text
-                    .lines()
-                    .find_map(|line| line.strip_prefix("It is next due at ")?.strip_suffix('.'));
+                let due = text.lines().find_map(|line| line.strip_prefix("It is next due at ")?.strip_suffix('.'));
                 if due.is_some() || text.contains("no more occurrences") {
                     announced.insert(id, due.map(parse_instant));
                 }
@@ -1216,11 +956,7 @@ fn explain_tells_the_future(trace: &Trace) -> Verdict {
                 let continues =
                     first.kind == OutcomeKind::Skipped && at.is_some_and(|at| (first.first..=first.last).contains(&at));
                 let fits = at == Some(first.first) || continues || event.unseen_runs(id) > 0;
-                ensure!(
-                    fits,
-                    "task {id} was announced for {at:?}, and comes due at {}",
-                    first.first
-                );
+                ensure!(fits, "task {id} was announced for {at:?}, and comes due at {}", first.first);
                 announced.remove(&id);
             } else if let Some(Some(at)) = announced.get(&id) {
                 ensure!(!new.has_ended(), "task {id} was announced for {at}, and ends before");
@@ -1236,39 +972,17 @@ fn everything_ends(trace: &Trace) -> Verdict {
         let (Some(open), state) = (event.line.strip_prefix(ENDED), &event.after) else {
             return Ok(());
         };
-        for (key, run) in state
-            .runs
-            .iter()
-            .filter(|(key, _)| open.split(' ').any(|word| word == run_word(**key)))
-        {
+        for (key, run) in state.runs.iter().filter(|(key, _)| open.split(' ').any(|word| word == run_word(**key))) {
             // A backfill yields, also for ever: each new regular run can wait in vain for the last occurrence of a task that has ended.
             let is_needing = |(_, other): (_, &Run)| !other.is_backfill && matches!(other.phase, Phase::Needing(_));
             let yields = run.is_backfill && run.phase == Phase::Waiting && state.runs_of(key.0).any(is_needing);
-            ensure!(
-                run.has_ended() || yields,
-                "run {} stays {:?}",
-                run_word(*key),
-                run.phase
-            );
+            ensure!(run.has_ended() || yields, "run {} stays {:?}", run_word(*key), run.phase);
         }
-        for (id, task) in state
-            .tasks
-            .iter()
-            .filter(|(_, task)| !task.has_ended() && task.kind != Kind::Manual)
-        {
+        for (id, task) in state.tasks.iter().filter(|(_, task)| !task.has_ended() && task.kind != Kind::Manual) {
             let is_busy = |id: u64| state.runs_of(id).any(|(_, run)| !run.has_ended());
-            let can_end = |id: &u64| {
-                state
-                    .tasks
-                    .get(id)
-                    .is_some_and(|parent| !parent.has_ended() || is_busy(*id))
-            };
+            let can_end = |id: &u64| state.tasks.get(id).is_some_and(|parent| !parent.has_ended() || is_busy(*id));
             let has_future = task.next.is_some() || is_busy(*id) || task.parents.iter().any(can_end);
-            ensure!(
-                has_future,
-                "task {id} stays {} and waits for nothing that can happen",
-                task.state
-            );
+            ensure!(has_future, "task {id} stays {} and waits for nothing that can happen", task.state);
         }
         Ok(())
     })

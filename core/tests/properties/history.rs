@@ -50,17 +50,8 @@ pub(crate) const POLICY_VALUES: &[(&str, &[&str])] = &[
     ("needs", &["#0,#3", "#0", "#1", "#0,#1", "#0,#1,#4", "#1,#2,#4"]),
 ];
 
-pub(crate) const SCHEDULES: [&str; 9] = [
-    "now",
-    "at",
-    "before",
-    "every",
-    "cron",
-    "rrule",
-    "manual",
-    "after",
-    "after_each",
-];
+pub(crate) const SCHEDULES: [&str; 9] =
+    ["now", "at", "before", "every", "cron", "rrule", "manual", "after", "after_each"];
 
 /// Units of time, from seconds to months, each with a cron expression and a rule of about that period.
 const SCALES: [(i64, &str, &str); 5] = [
@@ -198,9 +189,7 @@ pub(crate) fn generate(seed: u64) -> History {
         is_about_needs: together.contains(&"needs"),
         policies: policies.copied().collect(),
         scale: rng.one_of(SCALES),
-        slots: rng
-            .one_of([1, 2, 2, 3, 3, SLOTS])
-            .max(1 + u64::from(together.contains(&"needs"))),
+        slots: rng.one_of([1, 2, 2, 3, 3, SLOTS]).max(1 + u64::from(together.contains(&"needs"))),
         rng,
     };
     let mut steps = Vec::from(["worker-comes", "submit", "submit"].map(|verb| generator.step(verb)));
@@ -210,10 +199,7 @@ pub(crate) fn generate(seed: u64) -> History {
     for _ in 0..generator.rng.one_of([30, 60, 100]) {
         // Needs are met only where work is done.
         if generator.is_about_needs && generator.rng.one_in(6) {
-            steps.push(Step {
-                flag: true,
-                ..generator.step("wait")
-            });
+            steps.push(Step { flag: true, ..generator.step("wait") });
         }
         let verb = generator.rng.pick(&verbs).expect("verbs");
         let step = generator.step(verb);
@@ -265,19 +251,13 @@ impl Generator {
     }
 
     fn prepare(&mut self, last: &Step) -> Vec<Step> {
-        let verbs = PREPARATIONS
-            .iter()
-            .filter(|(verb, _)| *verb == last.verb)
-            .flat_map(|(_, verbs)| *verbs);
+        let verbs = PREPARATIONS.iter().filter(|(verb, _)| *verb == last.verb).flat_map(|(_, verbs)| *verbs);
         let step = |verb: &&'static str| {
             let policy = verb.split_once('=');
             Step {
                 slot: last.slot,
                 choice: last.choice,
-                policies: policy
-                    .map(|(name, value)| (name, value.to_owned()))
-                    .into_iter()
-                    .collect(),
+                policies: policy.map(|(name, value)| (name, value.to_owned())).into_iter().collect(),
                 ..self.step(if policy.is_some() { "update-policy" } else { verb })
             }
         };
@@ -286,15 +266,12 @@ impl Generator {
 
     fn duration_ms(&mut self) -> i64 {
         let unit = self.scale.0;
-        self.rng
-            .one_of([1000, 16_000, unit / 2, unit, unit, 2 * unit, 3 * unit + 1000, 8 * unit])
+        self.rng.one_of([1000, 16_000, unit / 2, unit, unit, 2 * unit, 3 * unit + 1000, 8 * unit])
     }
 
     fn schedule(&mut self, slot: u64) -> Words {
         let (unit, cron, rule) = self.scale;
-        let others: Vec<_> = (0..self.slots)
-            .filter(|s| *s != slot && namespace_of(*s) == namespace_of(slot))
-            .collect();
+        let others: Vec<_> = (0..self.slots).filter(|s| *s != slot && namespace_of(*s) == namespace_of(slot)).collect();
         let kind = match self.rng.below(8) {
             _ if self.is_about_names => self.rng.one_of(["now", "now", "at", "before"]),
             0 => "every",
@@ -372,11 +349,7 @@ impl Generator {
     fn changed_policy(&mut self) -> Words {
         let preferred = self.rng.pick(&self.policies).filter(|_| !self.rng.one_in(5));
         let (name, values) = preferred.or_else(|| self.rng.pick(POLICY_VALUES)).expect("policies");
-        let value = if self.rng.one_in(5) {
-            String::new()
-        } else {
-            self.value(values)
-        };
+        let value = if self.rng.one_in(5) { String::new() } else { self.value(values) };
         Words::from([(name, value)])
     }
 }

@@ -97,8 +97,5 @@ fn properties_hold_for_all_pairs_of_features() {
         began.elapsed().as_secs()
     );
     let missing: Vec<_> = missing.into_iter().filter(|_| !is_replay).collect();
-    assert!(
-        failures.is_empty() && missing.is_empty(),
-        "failed: {failures:?}\npairs that never met: {missing:?}"
-    );
+    assert!(failures.is_empty() && missing.is_empty(), "failed: {failures:?}\npairs that never met: {missing:?}");
 }

@@ -7,11 +7,7 @@ use crate::world::{Trace, play};
 
 /// Returns the command at which a property fails. Different commands usually mean different faults.
 pub(crate) fn failing_command(trace: &Trace, violation: &Violation) -> String {
-    trace
-        .events
-        .get(violation.at)
-        .map_or("", |event| event.command())
-        .to_owned()
+    trace.events.get(violation.at).map_or("", |event| event.command()).to_owned()
 }
 
 /// Removes steps and words for as long as the property fails at the same command.
@@ -42,10 +38,8 @@ pub(crate) fn shrink(mut history: History, (_, check): Property, command: &str) 
                 simpler.steps[position] = step;
                 simpler
             };
-            while let Some(simpler) = simplify(&history.steps[position])
-                .into_iter()
-                .map(|step| with(&history, step))
-                .find(fails)
+            while let Some(simpler) =
+                simplify(&history.steps[position]).into_iter().map(|step| with(&history, step)).find(fails)
             {
                 history = simpler;
             }

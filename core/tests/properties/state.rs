@@ -27,8 +27,7 @@ impl State {
     /// Returns the runs of a task, without children.
     pub(crate) fn runs_of(&self, task: u64) -> impl DoubleEndedIterator<Item = (RunKey, &Run)> {
         let runs = self.runs.range((task, 0)..=(task, u64::MAX));
-        runs.filter(|(_, run)| run.parent.is_none())
-            .map(|(key, run)| (*key, run))
+        runs.filter(|(_, run)| run.parent.is_none()).map(|(key, run)| (*key, run))
     }
 }
 

@@ -59,26 +59,14 @@ impl Event {
 
     /// Returns the runs that get an attempt, or children.
     pub(crate) fn started_runs(&self) -> impl Iterator<Item = (RunKey, &Run)> {
-        let was_waiting = |key| {
-            self.before
-                .runs
-                .get(key)
-                .is_none_or(|run| run.phase != Phase::Executing)
-        };
-        let runs = self
-            .after
-            .runs
-            .iter()
-            .filter(move |(key, run)| run.phase == Phase::Executing && was_waiting(*key));
-        runs.filter(|_| matches!(self.command(), "assign" | "expand"))
-            .map(|(key, run)| (*key, run))
+        let was_waiting = |key| self.before.runs.get(key).is_none_or(|run| run.phase != Phase::Executing);
+        let runs = self.after.runs.iter().filter(move |(key, run)| run.phase == Phase::Executing && was_waiting(*key));
+        runs.filter(|_| matches!(self.command(), "assign" | "expand")).map(|(key, run)| (*key, run))
     }
 
     /// Returns the new runs of a task, without children.
     pub(crate) fn new_runs(&self, task: u64) -> impl Iterator<Item = (RunKey, &Run)> {
-        self.after
-            .runs_of(task)
-            .filter(|(key, _)| !self.before.runs.contains_key(key))
+        self.after.runs_of(task).filter(|(key, _)| !self.before.runs.contains_key(key))
     }
 
     /// Returns the number of runs that a `Fire` creates, replaces and deletes in one step.
@@ -103,11 +91,9 @@ impl Event {
             match self.before.tasks.get(&task).and_then(|task| task.ledger.get(number)) {
                 None => outcomes.push(line.clone()),
                 Some(old) if old == line => {}
-                Some(old) => outcomes.push(Outcome {
-                    first: old.last + 1,
-                    count: line.count - old.count,
-                    ..line.clone()
-                }),
+                Some(old) => {
+                    outcomes.push(Outcome { first: old.last + 1, count: line.count - old.count, ..line.clone() })
+                }
             }
         }
         outcomes
@@ -136,21 +122,13 @@ impl File {
     /// Returns the words of the definition, without the name.
     fn words(&self) -> String {
         let namespace = (self.namespace != "default").then(|| format!(" namespace={}", self.namespace));
-        format!(
-            "{}{}",
-            join(self.schedule.iter().chain(&self.policies)),
-            namespace.unwrap_or_default()
-        )
+        format!("{}{}", join(self.schedule.iter().chain(&self.policies)), namespace.unwrap_or_default())
     }
 }
 
 fn join<'a>(words: impl IntoIterator<Item = (&'a &'static str, &'a String)>) -> String {
     let word = |(key, value): (&&str, &String)| {
-        if value.is_empty() {
-            (*key).to_owned()
-        } else {
-            format!("{key}={value}")
-        }
+        if value.is_empty() { (*key).to_owned() } else { format!("{key}={value}") }
     };
     words.into_iter().map(word).collect::<Vec<_>>().join(" ")
 }
@@ -338,17 +316,12 @@ impl World {
         let worker = worker_name(WORKERS[step.choice % WORKERS.len()]);
         let line = match step.verb {
             "submit" => {
-                let old = self
-                    .files
-                    .get(&step.slot)
-                    .and_then(|file| self.state.tasks.get(&file.id));
+                let old = self.files.get(&step.slot).and_then(|file| self.state.tasks.get(&file.id));
                 if old.is_some_and(|task| !task.has_ended() && !task.is_unique()) {
                     return None;
                 }
                 let mut policies = self.resolve_needs(step);
-                let recurs = ["every", "cron", "rrule"]
-                    .iter()
-                    .any(|key| step.schedule.contains_key(key));
+                let recurs = ["every", "cron", "rrule"].iter().any(|key| step.schedule.contains_key(key));
                 policies.retain(|name, value| !value.is_empty() && (recurs || *name != "needs"));
                 if step.name == "-" || !["now", "at"].iter().any(|key| step.schedule.contains_key(key)) {
                     policies.remove("if_exists");
@@ -367,10 +340,7 @@ impl World {
             "clear-spool" => self.state.is_shut_down.then(|| "clear-spool".to_owned())?,
             "set-calendar" => {
                 let from = now + (step.choice as i64 % 4 - 1) * self.unit_ms;
-                format!(
-                    "set-calendar closed intervals={from}..{} namespace={namespace}",
-                    from + step.duration_ms
-                )
+                format!("set-calendar closed intervals={from}..{} namespace={namespace}", from + step.duration_ms)
             }
             "delete-calendar" => format!("delete-calendar closed namespace={namespace}"),
             "drain-worker" | "undrain-worker" | "forget-worker" => format!("{} {worker}", step.verb),
@@ -407,16 +377,9 @@ impl World {
             "restore" => {
                 let kept = records.revisions(id);
                 let (number, _) = kept.get(step.choice % kept.len().max(1))?;
-                file = File {
-                    is_dequeued: file.is_dequeued,
-                    ..self.revisions.get(&(id, *number))?.clone()
-                };
+                file = File { is_dequeued: file.is_dequeued, ..self.revisions.get(&(id, *number))?.clone() };
                 let planned = records.plan_update(id, &format!("{} {}", file.name, file.words()), now)?;
-                format!(
-                    "update {id} name={} {} {planned} revision={number}",
-                    file.name,
-                    file.words()
-                )
+                format!("update {id} name={} {} {planned} revision={number}", file.name, file.words())
             }
             "move" => {
                 let has = |key| file.schedule.contains_key(key);
@@ -436,10 +399,7 @@ impl World {
             "run" | "cancel-all" => format!("{} {id}", step.verb),
             "cancel-backfills" => format!("cancel-all {id} backfills"),
             "cancel" => format!("cancel {}", run(|run| !run.has_ended())?),
-            "retry" => format!(
-                "retry {}",
-                run(|run| matches!(run.phase, Phase::Failed | Phase::Delayed(_)))?
-            ),
+            "retry" => format!("retry {}", run(|run| matches!(run.phase, Phase::Failed | Phase::Delayed(_)))?),
             "resolve" => {
                 let run = run(|run| run.phase == Phase::Lost).or_else(|| run(|run| run.attempt.is_some()))?;
                 format!("resolve {run} {}", ["finished", "failed", "retry"][step.choice % 3])
@@ -480,9 +440,7 @@ impl World {
     fn resolve_needs(&self, step: &Step) -> Words {
         let mut policies = step.policies.clone();
         if let Some(word) = policies.get_mut("needs") {
-            let slots = word
-                .split(',')
-                .filter_map(|slot| slot.strip_prefix('#')?.parse::<u64>().ok());
+            let slots = word.split(',').filter_map(|slot| slot.strip_prefix('#')?.parse::<u64>().ok());
             let slots = slots.filter(|slot| *slot != step.slot && namespace_of(*slot) == namespace_of(step.slot));
             let names = slots.filter_map(|slot| Some(self.files.get(&slot)?.name));
             *word = names.filter(|name| *name != "-").collect::<Vec<_>>().join(",");
@@ -512,22 +470,13 @@ impl World {
             }
             _ => Some(value.clone()),
         };
-        words
-            .iter()
-            .map(|(key, value)| Some((*key, resolved(value)?)))
-            .collect()
+        words.iter().map(|(key, value)| Some((*key, resolved(value)?))).collect()
     }
 
     fn choose_run(&self, step: &Step, fits: fn(&Run) -> bool) -> Option<(RunKey, &Run)> {
         let id = self.files.get(&step.slot)?.id;
-        let runs: Vec<_> = self
-            .state
-            .runs
-            .iter()
-            .filter(|(key, run)| key.0 == id && fits(run))
-            .collect();
-        runs.get(step.choice % runs.len().max(1))
-            .map(|(key, run)| (**key, *run))
+        let runs: Vec<_> = self.state.runs.iter().filter(|(key, run)| key.0 == id && fits(run)).collect();
+        runs.get(step.choice % runs.len().max(1)).map(|(key, run)| (**key, *run))
     }
 
     /// Reports the end of an attempt, possibly of one that the cluster has given up.
@@ -596,12 +545,7 @@ impl World {
             }
             for (task, line) in round {
                 // The same line can be the right plan for a follower's next run.
-                let is_follower = |id| {
-                    self.state
-                        .tasks
-                        .get(&id)
-                        .is_some_and(|task| task.kind == Kind::Follower)
-                };
+                let is_follower = |id| self.state.tasks.get(&id).is_some_and(|task| task.kind == Kind::Follower);
                 if line.starts_with("fire") && !task.is_some_and(is_follower) {
                     self.send("", task, line);
                 } else {
@@ -687,12 +631,7 @@ impl World {
         }
         self.tick();
         let start = self.state.clone();
-        let open: Vec<_> = start
-            .runs
-            .iter()
-            .filter(|(_, run)| !run.has_ended())
-            .map(|(key, _)| *key)
-            .collect();
+        let open: Vec<_> = start.runs.iter().filter(|(_, run)| !run.has_ended()).map(|(key, _)| *key).collect();
         for worker in WORKERS.into_iter().filter(|_| !open.is_empty()) {
             if start.workers.get(worker_name(worker)) != Some(&true) {
                 self.apply("", None, format!("open {worker}"));
@@ -706,11 +645,7 @@ impl World {
         let (mut idle_rounds, mut has_stalled) = (0, false);
         for _ in 0..ENDING_ROUNDS_MAX {
             let before = self.state.clone();
-            let waiting = || {
-                open.iter()
-                    .filter_map(|key| before.runs.get(key))
-                    .filter(|run| !run.has_ended())
-            };
+            let waiting = || open.iter().filter_map(|key| before.runs.get(key)).filter(|run| !run.has_ended());
             if idle_rounds == 3 || waiting().next().is_none() {
                 break;
             }
@@ -722,11 +657,7 @@ impl World {
             let is_same = |key: &RunKey, run: &Run| self.state.runs.get(key).is_some_and(|new| new.phase == run.phase);
             // Later runs can go first, in a group or as children.
             let is_ahead = |key: &RunKey, run: &Run| open.contains(key) || run.parent.is_some() || run.group.is_some();
-            if before
-                .runs
-                .iter()
-                .any(|(key, run)| is_ahead(key, run) && !is_same(key, run))
-            {
+            if before.runs.iter().any(|(key, run)| is_ahead(key, run) && !is_same(key, run)) {
                 idle_rounds = 0;
                 continue;
             }

@@ -29,11 +29,7 @@ impl World {
     }
 
     fn namespaces(&mut self) -> AllowList {
-        let lists = [
-            AllowList::ANY,
-            AllowList::from_names(["default"]),
-            AllowList::from_names(["default", "shop"]),
-        ];
+        let lists = [AllowList::ANY, AllowList::from_names(["default"]), AllowList::from_names(["default", "shop"])];
         self.rng.pick(&lists).expect("not empty")
     }
 
@@ -47,57 +43,30 @@ impl World {
             name: "ann".into(),
             hash: [0; 32],
             rights,
-            exchange: self.rng.one_in(3).then_some(TokenExchangeTerms {
-                uses_left: 1,
-                lifetime_ms: Some(5000),
-            }),
+            exchange: self.rng.one_in(3).then_some(TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(5000) }),
             lifetime_ms: self.rng.one_in(3).then(|| 1 + self.rng.below(5000)),
             calls_per_second_max: None,
         }
     }
 
     pub(super) fn access(&mut self) -> Command {
-        let (namespace, name) = (
-            ["default", "shop"][self.rng.below(2) as usize].to_owned(),
-            "s".to_owned(),
-        );
+        let (namespace, name) = (["default", "shop"][self.rng.below(2) as usize].to_owned(), "s".to_owned());
         let version = 1 + self.rng.below(3);
-        let value = EncryptedValue {
-            epoch: self.epoch(),
-            salt: [0; 16],
-            ciphertext: vec![0; 4],
-        };
+        let value = EncryptedValue { epoch: self.epoch(), salt: [0; 16], ciphertext: vec![0; 4] };
         let change = match self.rng.below(16) {
             0..=4 => AccessChange::CreateToken(self.token()),
             5 | 6 => AccessChange::RevokeToken { id: self.rng.below(30) },
-            7 => AccessChange::Login {
-                hash: [0; 32],
-                lifetime_ms: None,
-            },
+            7 => AccessChange::Login { hash: [0; 32], lifetime_ms: None },
             8 => AccessChange::Enter { node: NodeId(1) },
             9 => AccessChange::SetNamespace {
                 namespace,
-                rules: Box::new(NamespaceRules {
-                    tasks_max: Some(40),
-                    ..NamespaceRules::default()
-                }),
+                rules: Box::new(NamespaceRules { tasks_max: Some(40), ..NamespaceRules::default() }),
                 generation: None,
             },
             10 => AccessChange::DeleteNamespace { namespace },
-            11 => AccessChange::SetSecret {
-                namespace,
-                name,
-                version,
-                value,
-                hosts: AllowList::ANY,
-            },
+            11 => AccessChange::SetSecret { namespace, name, version, value, hosts: AllowList::ANY },
             12 => AccessChange::DeleteSecret { namespace, name },
-            13 => AccessChange::SealAgain {
-                namespace,
-                name,
-                version,
-                value,
-            },
+            13 => AccessChange::SealAgain { namespace, name, version, value },
             14 => AccessChange::AddKey {
                 fingerprint: [self.rng.below(3) as u8; 16],
                 alone: self.rng.one_in(2),
@@ -119,10 +88,8 @@ impl World {
             if let Principal::Token(id) = item.principal
                 && self.revoked.contains(&id)
             {
-                let is_refused = matches!(
-                    outcome.reply,
-                    Err(Rejection::Unauthenticated { .. } | Rejection::WrongTerm { .. })
-                );
+                let is_refused =
+                    matches!(outcome.reply, Err(Rejection::Unauthenticated { .. } | Rejection::WrongTerm { .. }));
                 assert!(is_refused, "{item:?} under a revoked token: {outcome:?}");
             }
             if let Command::Access(change) = &item.command

@@ -9,9 +9,8 @@ use sched_core::{Command, TaskId};
 impl World {
     /// The current generation, sometimes an outdated one.
     pub(super) fn calendar_generation(&mut self) -> u64 {
-        let meta: SchedulerMetadata = read_record(&self.tables, &Key::Meta, Kind::Meta)
-            .expect("readable")
-            .unwrap_or_default();
+        let meta: SchedulerMetadata =
+            read_record(&self.tables, &Key::Meta, Kind::Meta).expect("readable").unwrap_or_default();
         meta.calendar_generation - u64::from(meta.calendar_generation > 0 && self.rng.one_in(10))
     }
 
@@ -19,11 +18,7 @@ impl World {
         let (namespace, name) = ("default".to_owned(), format!("c{}", self.rng.below(4)));
         let generation = self.rng.one_in(3).then(|| self.calendar_generation());
         if self.rng.one_in(3) {
-            return Command::DeleteCalendar {
-                namespace,
-                name,
-                generation,
-            };
+            return Command::DeleteCalendar { namespace, name, generation };
         }
         if self.rng.one_in(4) {
             return Command::SourceRead {
@@ -38,24 +33,12 @@ impl World {
             source: self.rng.one_in(2).then(Box::<CalendarSource>::default),
             ..CalendarSpec::new(String::new(), "UTC".into(), days, Vec::new())
         };
-        Command::SetCalendar {
-            namespace,
-            name,
-            calendar: Box::new(spec),
-            generation,
-        }
+        Command::SetCalendar { namespace, name, calendar: Box::new(spec), generation }
     }
 
     pub(super) fn search_result_command(&mut self) -> Command {
         let tasks = self.tasks();
-        let (task, generation) = self
-            .rng
-            .pick(&tasks)
-            .map_or((TaskId(1), 1), |(id, status)| (id, status.generation));
-        Command::SearchedAgain {
-            task,
-            generation,
-            next: self.next_time(),
-        }
+        let (task, generation) = self.rng.pick(&tasks).map_or((TaskId(1), 1), |(id, status)| (id, status.generation));
+        Command::SearchedAgain { task, generation, next: self.next_time() }
     }
 }

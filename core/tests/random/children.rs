@@ -31,10 +31,7 @@ impl World {
             }
             6 => self.assign(),
             7 | 8 => self.complete_one_of(runs)?,
-            _ if status.live.is_empty() => Command::Trigger {
-                task: TaskRef::Id(task),
-                params: Vec::new(),
-            },
+            _ if status.live.is_empty() => Command::Trigger { task: TaskRef::Id(task), params: Vec::new() },
             _ => self.expand(),
         };
         Some(CommandWithOrigin {
@@ -73,12 +70,6 @@ impl World {
         runs.retain(|run| run.state.current_attempt_and_session().is_some());
         let run = self.rng.pick(&runs)?;
         let (token, session) = run.state.current_attempt_and_session()?;
-        Some(Command::Complete {
-            run: run.id,
-            token,
-            session,
-            position: None,
-            result: Box::new(self.result()),
-        })
+        Some(Command::Complete { run: run.id, token, session, position: None, result: Box::new(self.result()) })
     }
 }

@@ -54,14 +54,7 @@ fn default_resolved_policy(spec: &TaskSpec) -> Box<Policy> {
 impl World {
     fn tasks(&self) -> Vec<(TaskId, TaskStatus)> {
         let rows = self.tables.scan(Table::Status, &[], &END_KEY, 1000).expect("readable");
-        rows.iter()
-            .map(|(k, v)| {
-                (
-                    decode_task(k).expect("key"),
-                    decode(Kind::TaskStatus, v).expect("status"),
-                )
-            })
-            .collect()
+        rows.iter().map(|(k, v)| (decode_task(k).expect("key"), decode(Kind::TaskStatus, v).expect("status"))).collect()
     }
 
     fn runs(&self) -> Vec<Run> {
@@ -71,10 +64,7 @@ impl World {
 
     fn task_ref(&mut self) -> TaskRef {
         match self.rng.below(4) {
-            0 => TaskRef::Name {
-                namespace: "default".into(),
-                name: format!("n{}", self.rng.below(6)),
-            },
+            0 => TaskRef::Name { namespace: "default".into(), name: format!("n{}", self.rng.below(6)) },
             1 => TaskRef::Id(TaskId(self.rng.below(60))),
             _ => {
                 let tasks = self.tasks();
@@ -105,17 +95,12 @@ impl World {
             5 => Schedule::After {
                 each: self.rng.one_in(2),
                 parents: (0..=parents).map(|_| self.task_ref()).collect(),
-                on: self
-                    .rng
-                    .one_of([RequiredOutcome::Success, RequiredOutcome::Failure, RequiredOutcome::Any]),
+                on: self.rng.one_of([RequiredOutcome::Success, RequiredOutcome::Failure, RequiredOutcome::Any]),
             },
             0 => Schedule::Now,
             1 => Schedule::Manual,
             2 => Schedule::At(at),
-            _ => Schedule::Every {
-                every_ms: 500,
-                anchor: Timestamp::EPOCH,
-            },
+            _ => Schedule::Every { every_ms: 500, anchor: Timestamp::EPOCH },
         };
         let mut policy = PolicySpec::default();
         let mut set = |name: &str, text: String| policy.set(name, &text).expect(name);
@@ -189,10 +174,7 @@ impl World {
             0 => NextRun::Never,
             1 => {
                 let at = self.future_time();
-                NextRun::GaveUp {
-                    retry_at: at,
-                    searched_until: at,
-                }
+                NextRun::GaveUp { retry_at: at, searched_until: at }
             }
             _ => NextRun::At(self.future_time()),
         }
@@ -200,11 +182,8 @@ impl World {
 
     fn fire(&mut self) -> Command {
         let now = Timestamp::from_millis(self.now);
-        let due: Vec<(TaskId, TaskStatus)> = self
-            .tasks()
-            .into_iter()
-            .filter(|(_, s)| matches!(s.next, NextRun::At(at) if at <= now))
-            .collect();
+        let due: Vec<(TaskId, TaskStatus)> =
+            self.tasks().into_iter().filter(|(_, s)| matches!(s.next, NextRun::At(at) if at <= now)).collect();
         let mut items = Vec::new();
         for (task, status) in due {
             let NextRun::At(cursor) = status.next else { continue };
@@ -224,11 +203,7 @@ impl World {
             if missed.is_some() {
                 runs.remove(0);
             }
-            let next = if self.rng.one_in(4) {
-                NextRun::Never
-            } else {
-                NextRun::At(last.plus_millis(500))
-            };
+            let next = if self.rng.one_in(4) { NextRun::Never } else { NextRun::At(last.plus_millis(500)) };
             let generation = status.generation + u64::from(self.rng.one_in(10));
             items.push(FireItem {
                 task,
@@ -245,12 +220,8 @@ impl World {
             {
                 // Skipped instead; must be rejected for a task without calendars.
                 (item.runs, item.missed) = (Vec::new(), None);
-                item.closed = Some(CalendarSkippedRange {
-                    first: cursor,
-                    last: cursor,
-                    count: 1,
-                    calendar: "c0".into(),
-                });
+                item.closed =
+                    Some(CalendarSkippedRange { first: cursor, last: cursor, count: 1, calendar: "c0".into() });
             }
         }
         let leader_since = Timestamp::from_millis(self.now - self.rng.below(3000) as i64);
@@ -278,10 +249,7 @@ impl World {
     fn expand(&mut self) -> Command {
         let mut parents = self.runs();
         parents.retain(|run| run.is_parent() && run.state == RunState::Ready);
-        let any = (0..4)
-            .filter(|_| !self.rng.one_in(4))
-            .map(|n| format!("w{n}"))
-            .collect();
+        let any = (0..4).filter(|_| !self.rng.one_in(4)).map(|n| format!("w{n}")).collect();
         let (run, workers) = match self.rng.pick(&parents) {
             Some(parent) if self.rng.one_in(3) => (parent.id, select_workers(&self.tables, &parent).expect("readable")),
             Some(parent) => (parent.id, any),
@@ -289,11 +257,7 @@ impl World {
         };
         let task = self.tasks().into_iter().find(|(id, _)| *id == run.task);
         let generation = task.map_or(1, |(_, status)| status.generation);
-        Command::Expand {
-            run,
-            generation,
-            workers,
-        }
+        Command::Expand { run, generation, workers }
     }
 
     fn drain(&mut self) -> Command {
@@ -344,9 +308,7 @@ impl World {
             40..=42 => self.calendar(),
             43 => self.search_result_command(),
             46 if self.rng.below(2) == 0 => Command::Beat,
-            46 => Command::Burst {
-                has_more: self.rng.below(4) > 0,
-            },
+            46 => Command::Burst { has_more: self.rng.below(4) > 0 },
             0..=5 => {
                 let spec = self.spec();
                 Command::Submit {
@@ -355,10 +317,7 @@ impl World {
                     first: self.next_time(),
                 }
             }
-            6 => Command::Dequeue {
-                task: self.task_ref(),
-                kill: self.rng.one_in(2),
-            },
+            6 => Command::Dequeue { task: self.task_ref(), kill: self.rng.one_in(2) },
             7 => {
                 let spec = self.spec();
                 let generation = 1 + self.rng.below(3);
@@ -370,10 +329,7 @@ impl World {
                     due: None,
                 }
             }
-            8 | 9 => Command::Trigger {
-                task: self.task_ref(),
-                params: vec![],
-            },
+            8 | 9 => Command::Trigger { task: self.task_ref(), params: vec![] },
             10 if self.rng.one_in(2) => Command::SettleQueue {
                 namespace: "default".into(),
                 queue: format!("q{}", self.rng.below(2)),
@@ -381,63 +337,38 @@ impl World {
                 until: self.future_time(),
             },
             10 => Command::Retry { run: self.run_id() },
-            11 if self.rng.one_in(20) => Command::ResetClock {
-                to: Timestamp::from_millis(self.now - self.rng.below(20) as i64),
-            },
+            11 if self.rng.one_in(20) => {
+                Command::ResetClock { to: Timestamp::from_millis(self.now - self.rng.below(20) as i64) }
+            }
             11 => Command::Resolve {
                 run: self.run_id(),
-                resolution: self
-                    .rng
-                    .one_of([LostRunOutcome::Failed, LostRunOutcome::Finished, LostRunOutcome::Retry]),
+                resolution: self.rng.one_of([LostRunOutcome::Failed, LostRunOutcome::Finished, LostRunOutcome::Retry]),
             },
             12 => match self.run_id() {
-                run if run.number % 3 == 0 => Command::CancelAll {
-                    task: TaskRef::Id(run.task),
-                    only_backfills: run.number % 2 == 0,
-                },
+                run if run.number % 3 == 0 => {
+                    Command::CancelAll { task: TaskRef::Id(run.task), only_backfills: run.number % 2 == 0 }
+                }
                 run => Command::Cancel { run },
             },
             13 => {
                 let until = self.rng.one_in(2).then(|| self.future_time());
-                Command::Pause {
-                    task: self.task_ref(),
-                    until,
-                    note: String::new(),
-                }
+                Command::Pause { task: self.task_ref(), until, note: String::new() }
             }
             14 => {
                 let generation = 1 + self.rng.below(4);
-                Command::Resume {
-                    task: self.task_ref(),
-                    generation,
-                    next: self.next_time(),
-                    paused: None,
-                }
+                Command::Resume { task: self.task_ref(), generation, next: self.next_time(), paused: None }
             }
-            15 => Command::ClearSpool {
-                upto: if self.rng.one_in(2) {
-                    u64::MAX
-                } else {
-                    self.rng.below(20)
-                },
-            },
+            15 => Command::ClearSpool { upto: if self.rng.one_in(2) { u64::MAX } else { self.rng.below(20) } },
             16 if self.rng.one_in(3) => Command::Shutdown { message: "m".into() },
             16 | 17 => Command::Start,
             18 => self.drain(),
             19..=22 => self.fire(),
-            23 => Command::Due {
-                runs: self.runs().iter().map(|run| run.id).collect(),
-            },
+            23 => Command::Due { runs: self.runs().iter().map(|run| run.id).collect() },
             24 | 25 => self.assign(),
             26 => {
                 let (run, token, session) = self.attempt();
                 let position = self.position();
-                Command::Grant {
-                    run,
-                    token,
-                    session,
-                    position,
-                }
+                Command::Grant { run, token, session, position }
             }
             27 | 28 => {
                 let (run, token, holder) = self.attempt();
@@ -453,31 +384,16 @@ impl World {
                 let (run, token, holder) = self.attempt();
                 let (session, position, reason) = (self.reporting_session(holder), self.position(), "no".into());
                 if self.rng.one_in(2) {
-                    Command::Nack {
-                        run,
-                        token,
-                        session,
-                        reason,
-                    }
+                    Command::Nack { run, token, session, reason }
                 } else {
-                    Command::NotStarted {
-                        run,
-                        token,
-                        session,
-                        position,
-                        reason,
-                    }
+                    Command::NotStarted { run, token, session, position, reason }
                 }
             }
             30 => self.open(),
             31 => {
                 let (session, bound) = self.session_and_open_token();
                 let silent_ms = self.rng.one_of([11_000, 31_000, 400_000]);
-                Command::SessionExpire {
-                    session,
-                    bound,
-                    silent_ms,
-                }
+                Command::SessionExpire { session, bound, silent_ms }
             }
             32 => {
                 let (session, bound) = self.session_and_open_token();
@@ -488,9 +404,7 @@ impl World {
             33 => Command::Backfill {
                 task: self.task_ref(),
                 generation: 1 + self.rng.below(3),
-                times: (0..self.rng.below(5))
-                    .map(|n| Timestamp::from_millis(n as i64))
-                    .collect(),
+                times: (0..self.rng.below(5)).map(|n| Timestamp::from_millis(n as i64)).collect(),
                 at_once: self.rng.one_in(2),
                 repeat: self.rng.one_in(2),
             },
@@ -503,11 +417,7 @@ impl World {
             },
             _ => {
                 let (expired, oldest) = self.tasks().iter().map(|(id, _)| *id).partition(|id| id.0 % 2 == 0);
-                Command::Retain {
-                    expired,
-                    oldest,
-                    requests_until: self.future_time(),
-                }
+                Command::Retain { expired, oldest, requests_until: self.future_time() }
             }
         }
     }
@@ -519,21 +429,11 @@ impl World {
             return item;
         }
         let request = match self.rng.below(4) {
-            0 => Some(RequestKey::Client {
-                expires_at: self.future_time(),
-                nonce: self.rng.next().into(),
-            }),
-            1 => Some(RequestKey::Caller {
-                namespace: "default".into(),
-                key: self.rng.below(500).to_string(),
-            }),
+            0 => Some(RequestKey::Client { expires_at: self.future_time(), nonce: self.rng.next().into() }),
+            1 => Some(RequestKey::Caller { namespace: "default".into(), key: self.rng.below(500).to_string() }),
             _ => None,
         };
-        let command = if self.rng.one_in(12) {
-            self.access()
-        } else {
-            self.command()
-        };
+        let command = if self.rng.one_in(12) { self.access() } else { self.command() };
         let item = CommandWithOrigin {
             request,
             content: u64::from(self.rng.one_in(8)),
@@ -588,17 +488,10 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
         }
         let term = 1 + world.index / 50;
         let proposer = if world.rng.one_in(40) { term - 1 } else { term };
-        let entry = Entry {
-            term: proposer,
-            now: Timestamp::from_millis(world.now),
-            items,
-        };
+        let entry = Entry { term: proposer, now: Timestamp::from_millis(world.now), items };
         // The log stores bytes, so apply the decoded entry.
         let entry: Entry = decode(Kind::Entry, &encode(Kind::Entry, &entry)).expect("own entry");
-        let position = LogPosition {
-            index: world.index,
-            term,
-        };
+        let position = LogPosition { index: world.index, term };
         let before = world.tables.clone();
         let outcomes = step(&mut world.tables, &mut checker, &[(position, entry.clone())]);
         if outcomes.iter().all(|outcome| outcome.reply.is_err()) {
@@ -625,10 +518,7 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
         if world.rng.one_in(7) {
             step(&mut batching, &mut batching_checker, &std::mem::take(&mut batch));
             assert!(batching == world.tables, "{place}: replicas differ");
-            let started = world
-                .runs()
-                .into_iter()
-                .filter(|run| run.child.is_some() && run.attempts_count > 0);
+            let started = world.runs().into_iter().filter(|run| run.child.is_some() && run.attempts_count > 0);
             children.extend(started.map(|run| run.id));
             assert!(
                 checker == batching_checker && checker == Checker::read(&world.tables).expect("readable"),
@@ -636,30 +526,17 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
             );
         }
     }
-    assert_eq!(
-        sched_core::check::check_audit(&world.tables),
-        Ok(Vec::new()),
-        "seed {seed}"
-    );
+    assert_eq!(sched_core::check::check_audit(&world.tables), Ok(Vec::new()), "seed {seed}");
     // Ensures that not all commands were rejected.
-    let meta: SchedulerMetadata = read_record(&world.tables, &Key::Meta, Kind::Meta)
-        .expect("readable")
-        .expect("written");
-    assert!(
-        meta.last_task > steps / 40,
-        "seed {seed}: only {} tasks",
-        meta.last_task
-    );
+    let meta: SchedulerMetadata =
+        read_record(&world.tables, &Key::Meta, Kind::Meta).expect("readable").expect("written");
+    assert!(meta.last_task > steps / 40, "seed {seed}: only {} tasks", meta.last_task);
     (world.revoked.len(), children.len(), regrouped)
 }
 
 /// All tables except `Meta`, whose time changes with every entry.
 fn dump_tables_except_meta(tables: &MemTables) -> Vec<Vec<(Vec<u8>, Vec<u8>)>> {
-    Table::ALL
-        .iter()
-        .filter(|table| **table != Table::Meta)
-        .map(|table| tables.dump(*table))
-        .collect()
+    Table::ALL.iter().filter(|table| **table != Table::Meta).map(|table| tables.dump(*table)).collect()
 }
 
 #[test]
@@ -681,10 +558,7 @@ fn random_commands_keep_every_invariant() {
     }
     assert!(revoked > 0 || seeds.len() == 1, "no token was revoked");
     assert!(children > 0 || seeds.len() == 1, "no child was started");
-    assert!(
-        regrouped > 0 || seeds.len() == 1,
-        "no child was retried under a new limit"
-    );
+    assert!(regrouped > 0 || seeds.len() == 1, "no child was retried under a new limit");
 }
 
 #[test]

@@ -18,14 +18,9 @@ impl World {
             .iter()
             .filter_map(|run| run.state.current_attempt_and_session().map(|(t, s)| (run.id, t, s)))
             .collect();
-        let old: Vec<(RunId, AttemptToken)> = runs
-            .iter()
-            .flat_map(|run| run.attempts.iter().map(|a| (run.id, a.token)))
-            .collect();
-        let invented = SessionId(AttemptToken {
-            index: self.rng.below(50),
-            position: 0,
-        });
+        let old: Vec<(RunId, AttemptToken)> =
+            runs.iter().flat_map(|run| run.attempts.iter().map(|a| (run.id, a.token))).collect();
+        let invented = SessionId(AttemptToken { index: self.rng.below(50), position: 0 });
         match (self.rng.below(6), self.rng.pick(&held), self.rng.pick(&old)) {
             (0, _, Some((run, token))) => (run, token, SessionId::default()),
             (1, ..) | (_, None, _) => (self.run_id(), invented.0, invented),
@@ -36,15 +31,9 @@ impl World {
     pub(super) fn result(&mut self) -> RunResult {
         let verdict = match self.rng.below(10) {
             0 | 1 => Verdict::Failure { reason: "no".into() },
-            2 => Verdict::Snooze {
-                delay_ms: self.rng.below(500),
-                reason: "later".into(),
-            },
+            2 => Verdict::Snooze { delay_ms: self.rng.below(500), reason: "later".into() },
             3 => Verdict::Cancelled,
-            4 => Verdict::Abandoned {
-                reason: "stopped".into(),
-                stopping: self.rng.one_in(2),
-            },
+            4 => Verdict::Abandoned { reason: "stopped".into(), stopping: self.rng.one_in(2) },
             5 => Verdict::Lost { reason: "gone".into() },
             _ => Verdict::Success,
         };
@@ -74,19 +63,12 @@ impl World {
     }
 
     pub(super) fn position(&mut self) -> Option<JournalPosition> {
-        self.rng.one_in(2).then(|| JournalPosition {
-            length: self.rng.below(50),
-            head: [self.rng.below(2) as u8; 16],
-        })
+        self.rng.one_in(2).then(|| JournalPosition { length: self.rng.below(50), head: [self.rng.below(2) as u8; 16] })
     }
 
     /// Returns the attempt's holder most of the time, sometimes another session.
     pub(super) fn reporting_session(&mut self, holder: SessionId) -> SessionId {
-        if holder == SessionId::default() || self.rng.one_in(4) {
-            self.session()
-        } else {
-            holder
-        }
+        if holder == SessionId::default() || self.rng.one_in(4) { self.session() } else { holder }
     }
 
     pub(super) fn open(&mut self) -> Command {

@@ -17,14 +17,8 @@ fn cron_expressions_yield_expected_occurrences() {
         ("0 12 L-1W * *", ["2026-01-30T12:00:00Z", "2026-02-27T12:00:00Z"]),
         ("0 12 13 * +FRI", ["2026-02-13T12:00:00Z", "2026-03-13T12:00:00Z"]),
         ("0 12 */2 * +MON", ["2026-01-05T12:00:00Z", "2026-01-19T12:00:00Z"]),
-        (
-            "0 0 12 1 1 ? 2028,2030",
-            ["2028-01-01T12:00:00Z", "2030-01-01T12:00:00Z"],
-        ),
-        (
-            "0 0 12 31 12 ? 2026-2027",
-            ["2026-12-31T12:00:00Z", "2027-12-31T12:00:00Z"],
-        ),
+        ("0 0 12 1 1 ? 2028,2030", ["2028-01-01T12:00:00Z", "2030-01-01T12:00:00Z"]),
+        ("0 0 12 31 12 ? 2026-2027", ["2026-12-31T12:00:00Z", "2027-12-31T12:00:00Z"]),
         ("0 0 12 1 1 ? 2027/3", ["2027-01-01T12:00:00Z", "2030-01-01T12:00:00Z"]),
         ("0 12 * * 5L", ["2026-01-30T12:00:00Z", "2026-02-27T12:00:00Z"]),
         ("0 12 * * FRIL", ["2026-01-30T12:00:00Z", "2026-02-27T12:00:00Z"]),
@@ -40,66 +34,18 @@ fn cron_expressions_yield_expected_occurrences() {
         ("@hourly", ["2026-01-01T01:00:00Z", "2026-01-01T02:00:00Z"]),
     ];
     let from_other_times = [
-        (
-            "30 9 * * MON-FRI",
-            "2026-01-02T09:30:00Z",
-            ["2026-01-05T09:30:00Z", "2026-01-06T09:30:00Z"],
-        ),
-        (
-            "0 12 L * *",
-            "2026-01-31T12:00:00Z",
-            ["2026-02-28T12:00:00Z", "2026-03-31T12:00:00Z"],
-        ),
-        (
-            "0 12 L-3 * *",
-            "2026-01-31T12:00:00Z",
-            ["2026-02-25T12:00:00Z", "2026-03-28T12:00:00Z"],
-        ),
-        (
-            "0 12 LW * *",
-            "2026-01-31T12:00:00Z",
-            ["2026-02-27T12:00:00Z", "2026-03-31T12:00:00Z"],
-        ),
-        (
-            "0 12 15W * *",
-            "2026-02-01T00:00:00Z",
-            ["2026-02-16T12:00:00Z", "2026-03-16T12:00:00Z"],
-        ),
-        (
-            "0 12 1W * *",
-            "2026-07-31T13:00:00Z",
-            ["2026-08-03T12:00:00Z", "2026-09-01T12:00:00Z"],
-        ),
-        (
-            "0 9 * * 1-5; 30 12 * * SAT",
-            "2026-01-02T00:00:00Z",
-            ["2026-01-02T09:00:00Z", "2026-01-03T12:30:00Z"],
-        ),
-        (
-            "@monthly; 0 0 0 15 * ? 2026",
-            "2026-12-01T00:00:00Z",
-            ["2026-12-15T00:00:00Z", "2027-01-01T00:00:00Z"],
-        ),
-        (
-            "0 12 * * 5-7",
-            "2026-01-04T12:00:00Z",
-            ["2026-01-09T12:00:00Z", "2026-01-10T12:00:00Z"],
-        ),
-        (
-            "0 12 */2 * MON",
-            "2026-01-01T13:00:00Z",
-            ["2026-01-03T12:00:00Z", "2026-01-05T12:00:00Z"],
-        ),
-        (
-            "5/20 8-10/2 * * *",
-            "2026-01-01T08:25:00Z",
-            ["2026-01-01T08:45:00Z", "2026-01-01T10:05:00Z"],
-        ),
-        (
-            "@every 90m",
-            "2026-01-01T00:10:00Z",
-            ["2026-01-01T01:30:00Z", "2026-01-01T03:00:00Z"],
-        ),
+        ("30 9 * * MON-FRI", "2026-01-02T09:30:00Z", ["2026-01-05T09:30:00Z", "2026-01-06T09:30:00Z"]),
+        ("0 12 L * *", "2026-01-31T12:00:00Z", ["2026-02-28T12:00:00Z", "2026-03-31T12:00:00Z"]),
+        ("0 12 L-3 * *", "2026-01-31T12:00:00Z", ["2026-02-25T12:00:00Z", "2026-03-28T12:00:00Z"]),
+        ("0 12 LW * *", "2026-01-31T12:00:00Z", ["2026-02-27T12:00:00Z", "2026-03-31T12:00:00Z"]),
+        ("0 12 15W * *", "2026-02-01T00:00:00Z", ["2026-02-16T12:00:00Z", "2026-03-16T12:00:00Z"]),
+        ("0 12 1W * *", "2026-07-31T13:00:00Z", ["2026-08-03T12:00:00Z", "2026-09-01T12:00:00Z"]),
+        ("0 9 * * 1-5; 30 12 * * SAT", "2026-01-02T00:00:00Z", ["2026-01-02T09:00:00Z", "2026-01-03T12:30:00Z"]),
+        ("@monthly; 0 0 0 15 * ? 2026", "2026-12-01T00:00:00Z", ["2026-12-15T00:00:00Z", "2027-01-01T00:00:00Z"]),
+        ("0 12 * * 5-7", "2026-01-04T12:00:00Z", ["2026-01-09T12:00:00Z", "2026-01-10T12:00:00Z"]),
+        ("0 12 */2 * MON", "2026-01-01T13:00:00Z", ["2026-01-03T12:00:00Z", "2026-01-05T12:00:00Z"]),
+        ("5/20 8-10/2 * * *", "2026-01-01T08:25:00Z", ["2026-01-01T08:45:00Z", "2026-01-01T10:05:00Z"]),
+        ("@every 90m", "2026-01-01T00:10:00Z", ["2026-01-01T01:30:00Z", "2026-01-01T03:00:00Z"]),
     ];
     let from_new_year = from_new_year.map(|(expr, expected)| (expr, "2026-01-01T00:00:00Z", expected));
     for (expr, from, expected) in from_new_year.into_iter().chain(from_other_times) {
@@ -183,10 +129,7 @@ fn hash_field_is_stable_and_spread_across_task_names() {
         occurrences_after(&recurrence, t("2026-01-01T00:00:00Z").plus_millis(-1), 1)[0]
     };
     // Fixed values: another hash would move every task with an `H`.
-    assert_eq!(
-        format_instants(&[first("H H * * *", "backup"), first("H H * * *", "report")]),
-        EXPECTED_HASHED_TIMES
-    );
+    assert_eq!(format_instants(&[first("H H * * *", "backup"), first("H H * * *", "report")]), EXPECTED_HASHED_TIMES);
     let mut minutes = std::collections::BTreeSet::new();
     for task in 0..600 {
         let key = format!("task-{task}");
@@ -196,10 +139,7 @@ fn hash_field_is_stable_and_spread_across_task_names() {
         minutes.insert(minute);
         let quarterly = compile_with_hash_key("H/15 * * * *", &key);
         let stepped = occurrences_after(&quarterly, t("2026-01-01T00:00:00Z"), 5);
-        assert!(
-            stepped.windows(2).all(|pair| pair[1].millis_since(pair[0]) == 900_000),
-            "{stepped:?}"
-        );
+        assert!(stepped.windows(2).all(|pair| pair[1].millis_since(pair[0]) == 900_000), "{stepped:?}");
         let day = first("0 0 H 2 *", &key);
         assert!(
             (1..=28).contains(&(to_unix_second(day) / 86_400 - to_unix_second(t("2026-01-31T00:00:00Z")) / 86_400)),
@@ -219,16 +159,10 @@ fn compile_with_hash_key(expr: &str, key: &str) -> sched_core::schedule::Recurre
 /// croner evaluates the special day forms with independent code.
 #[test]
 fn special_day_fields_match_the_croner_crate() {
-    let days = [
-        "*", "L", "15W", "1W", "31W", "LW", "5", "1,15", "*/3", "13", "30W", "28-31",
-    ];
-    let weekdays = [
-        "*", "MON-FRI", "5L", "1L", "5#2", "1#5", "0", "7", "SUN", "2,4", "0#1,3#3", "6-7",
-    ];
+    let days = ["*", "L", "15W", "1W", "31W", "LW", "5", "1,15", "*/3", "13", "30W", "28-31"];
+    let weekdays = ["*", "MON-FRI", "5L", "1L", "5#2", "1#5", "0", "7", "SUN", "2,4", "0#1,3#3", "6-7"];
     let months = ["*", "2", "2,4", "JAN-MAR", "*/5"];
-    let parser = croner::parser::CronParser::builder()
-        .seconds(croner::parser::Seconds::Optional)
-        .build();
+    let parser = croner::parser::CronParser::builder().seconds(croner::parser::Seconds::Optional).build();
     for day in days {
         for weekday in weekdays {
             for month in months {
@@ -238,11 +172,8 @@ fn special_day_fields_match_the_croner_crate() {
                     continue;
                 };
                 let start = DateTime::<chrono::Utc>::from_str("2023-05-31T12:30:00Z").expect("an instant");
-                let expected: Vec<i64> = theirs
-                    .iter_after(start)
-                    .take(60)
-                    .map(|at: DateTime<chrono::Utc>| at.timestamp())
-                    .collect();
+                let expected: Vec<i64> =
+                    theirs.iter_after(start).take(60).map(|at: DateTime<chrono::Utc>| at.timestamp()).collect();
                 let found: Vec<i64> = occurrences_after(&ours, from_unix_second(start.timestamp()), 60)
                     .into_iter()
                     .map(to_unix_second)

@@ -15,38 +15,18 @@ struct FieldKind {
     names: &'static [&'static str],
 }
 
-const SECOND: FieldKind = FieldKind {
-    least: 0,
-    most: 59,
-    open: 10,
-    names: &[],
-};
+const SECOND: FieldKind = FieldKind { least: 0, most: 59, open: 10, names: &[] };
 const MINUTE: FieldKind = FieldKind { open: 30, ..SECOND };
-const HOUR: FieldKind = FieldKind {
-    most: 23,
-    open: 40,
-    ..SECOND
-};
-const DAY: FieldKind = FieldKind {
-    least: 1,
-    most: 31,
-    open: 40,
-    names: &[],
-};
+const HOUR: FieldKind = FieldKind { most: 23, open: 40, ..SECOND };
+const DAY: FieldKind = FieldKind { least: 1, most: 31, open: 40, names: &[] };
 const MONTH: FieldKind = FieldKind {
     least: 1,
     most: 12,
     open: 70,
-    names: &[
-        "Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec",
-    ],
+    names: &["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"],
 };
-const WEEKDAY: FieldKind = FieldKind {
-    least: 0,
-    most: 7,
-    open: 45,
-    names: &["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"],
-};
+const WEEKDAY: FieldKind =
+    FieldKind { least: 0, most: 7, open: 45, names: &["Sun", "Mon", "Tue", "Wed", "Thu", "Fri", "Sat"] };
 
 /// An item in a field's list.
 enum Item {
@@ -91,10 +71,7 @@ fn random_plain_item(rng: &mut Rng, kind: &FieldKind) -> (Item, String) {
     let stepped = |from: i64, to: i64, step: i64| Item::Numbers((from..=to).step_by(step as usize).collect());
     let (from, step) = (rng.in_range(kind.least, kind.most), rng.in_range(1, kind.most));
     let to = rng.in_range(from, kind.most);
-    let (first, second) = (
-        format_number_or_name(rng, kind, from),
-        format_number_or_name(rng, kind, to),
-    );
+    let (first, second) = (format_number_or_name(rng, kind, from), format_number_or_name(rng, kind, to));
     match rng.in_range(0, 7) {
         0 => (stepped(kind.least, last, step), format!("*/{step}")),
         1 => (stepped(from, from.max(last), step), format!("{first}/{step}")),
@@ -138,18 +115,9 @@ fn random_field(rng: &mut Rng, kind: &FieldKind, specials: u64) -> Field {
         };
     }
     let (items, texts): (Vec<Item>, Vec<String>) = (0..rng.in_range(1, 3))
-        .map(|_| {
-            if rng.percent(specials) {
-                random_special_item(rng, kind)
-            } else {
-                random_plain_item(rng, kind)
-            }
-        })
+        .map(|_| if rng.percent(specials) { random_special_item(rng, kind) } else { random_plain_item(rng, kind) })
         .unzip();
-    Field {
-        items,
-        text: texts.join(","),
-    }
+    Field { items, text: texts.join(",") }
 }
 
 fn month_end(date: NaiveDate) -> NaiveDate {
@@ -163,9 +131,7 @@ fn is_workday(date: NaiveDate) -> bool {
 
 impl Field {
     fn has(&self, number: u32) -> bool {
-        self.items
-            .iter()
-            .any(|item| matches!(item, Item::Numbers(numbers) if numbers.contains(&i64::from(number))))
+        self.items.iter().any(|item| matches!(item, Item::Numbers(numbers) if numbers.contains(&i64::from(number))))
     }
 
     fn is_wildcard(&self) -> bool {
@@ -212,20 +178,10 @@ struct Model([Field; 6], bool);
 
 impl Model {
     fn random(rng: &mut Rng, seconds: bool) -> Self {
-        let mut fields = [
-            (SECOND, 0),
-            (MINUTE, 0),
-            (HOUR, 0),
-            (DAY, 40),
-            (MONTH, 0),
-            (WEEKDAY, 35),
-        ]
-        .map(|(kind, specials)| random_field(rng, &kind, specials));
+        let mut fields = [(SECOND, 0), (MINUTE, 0), (HOUR, 0), (DAY, 40), (MONTH, 0), (WEEKDAY, 35)]
+            .map(|(kind, specials)| random_field(rng, &kind, specials));
         if !seconds {
-            fields[0] = Field {
-                items: vec![Item::Numbers(vec![0])],
-                text: String::new(),
-            };
+            fields[0] = Field { items: vec![Item::Numbers(vec![0])], text: String::new() };
         }
         Self(fields, rng.percent(20))
     }
@@ -244,11 +200,7 @@ impl Model {
         let [_, _, _, days, months, weekdays] = &self.0;
         let (day, weekday) = (days.has_day(date), weekdays.has_weekday(date));
         months.has(date.month())
-            && if self.1 || days.is_wildcard() || weekdays.is_wildcard() {
-                day && weekday
-            } else {
-                day || weekday
-            }
+            && if self.1 || days.is_wildcard() || weekdays.is_wildcard() { day && weekday } else { day || weekday }
     }
 
     /// Returns the first instants in `start + 1..=end`, checking every second, or every minute if the seconds are 0.
@@ -346,13 +298,7 @@ fn hash_field_equals_one_fixed_number_in_its_range() {
                     ("H".to_owned(), least, most, most, &one),
                     (format!("H({from}-{to})"), from, to, to, &one),
                     (format!("H/{step}"), least, most.min(least + step - 1), most, &stepped),
-                    (
-                        format!("H({from}-{to})/{step}"),
-                        from,
-                        to.min(from + step - 1),
-                        to,
-                        &stepped,
-                    ),
+                    (format!("H({from}-{to})/{step}"), from, to.min(from + step - 1), to, &stepped),
                 ];
                 for (form, first, last, end, write) in forms {
                     let expr = around.replace('@', &form);
@@ -402,11 +348,7 @@ fn every_alias_occurs_at_multiples_of_its_duration() {
             let start = rng.in_range(0, 4_000_000_000);
             let first = (start / length + 1) * length;
             let expected: Vec<i64> = (0..5).map(|n| first + n * length).collect();
-            assert_eq!(
-                occurrences_in_range(&recurrence, start, i64::MAX, 5),
-                expected,
-                "{expr} after {start}"
-            );
+            assert_eq!(occurrences_in_range(&recurrence, start, i64::MAX, 5), expected, "{expr} after {start}");
         }
     }
 }

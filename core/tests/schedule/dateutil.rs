@@ -19,12 +19,10 @@ const REPOSITORY_ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Returns a Python with dateutil: from `scripts/setup.sh test`, or from the system.
 pub(crate) fn python() -> Option<PathBuf> {
     let own = Path::new(REPOSITORY_ROOT).join(".tools/dateutil/bin/python");
-    [own, "python3".into(), "/usr/bin/python3".into()]
-        .into_iter()
-        .find(|python| {
-            let probe = Command::new(python).args(["-c", "import dateutil.rrule"]).output();
-            probe.is_ok_and(|output| output.status.success())
-        })
+    [own, "python3".into(), "/usr/bin/python3".into()].into_iter().find(|python| {
+        let probe = Command::new(python).args(["-c", "import dateutil.rrule"]).output();
+        probe.is_ok_and(|output| output.status.success())
+    })
 }
 
 /// Prints why the test is skipped; fails instead if `CI` is set.
@@ -68,26 +66,14 @@ fn newly_generated_rrules_match_python_dateutil() {
                 scope.spawn(move || cases(python, seed.wrapping_add(n)))
             })
             .collect();
-        processes
-            .into_iter()
-            .map(|process| process.join().expect("the process succeeded"))
-            .collect()
+        processes.into_iter().map(|process| process.join().expect("the process succeeded")).collect()
     });
     let mut compared = compare(&parts.concat(), &BundledZones::new());
     // The engine rejects a COUNT that takes too long to evaluate, instead of blocking the leader. Such rules are rare.
     let before = compared.differences.len();
-    compared
-        .differences
-        .retain(|difference| !difference.contains("takes too long to evaluate; use UNTIL"));
+    compared.differences.retain(|difference| !difference.contains("takes too long to evaluate; use UNTIL"));
     let rejected = before - compared.differences.len();
-    assert!(
-        rejected <= compared.answered / 20 + 1,
-        "{rejected} rules rejected as too costly"
-    );
-    assert!(
-        compared.answered >= RULE_COUNT / stride(),
-        "only {} rules answered",
-        compared.answered
-    );
+    assert!(rejected <= compared.answered / 20 + 1, "{rejected} rules rejected as too costly");
+    assert!(compared.answered >= RULE_COUNT / stride(), "only {} rules answered", compared.answered);
     assert_no_differences(&compared.differences, compared.answered, &format!("SEED={seed}"));
 }

@@ -56,13 +56,7 @@ const ZONES: [&str; 44] = [
 ];
 
 /// Schedule, zone, start of the search, and the occurrences with `dst = shift` and with `dst = skip`.
-type Row = (
-    &'static str,
-    &'static str,
-    &'static str,
-    &'static [&'static str],
-    &'static [&'static str],
-);
+type Row = (&'static str, &'static str, &'static str, &'static [&'static str], &'static [&'static str]);
 
 const CRON_CASES: [Row; 15] = [
     // In Zurich, both the gap and the fold are at 01:00Z.
@@ -81,13 +75,7 @@ const CRON_CASES: [Row; 15] = [
         &["2026-10-24T00:30:00Z", "2026-10-25T00:30:00Z", "2026-10-26T01:30:00Z"],
     ),
     // A search that starts in the second pass of the fold.
-    (
-        "30 2 * * *",
-        "Europe/Zurich",
-        "2026-10-25T01:10:00Z",
-        &["2026-10-26T01:30:00Z"],
-        &["2026-10-26T01:30:00Z"],
-    ),
+    ("30 2 * * *", "Europe/Zurich", "2026-10-25T01:10:00Z", &["2026-10-26T01:30:00Z"], &["2026-10-26T01:30:00Z"]),
     // All occurrences in the gap become one, which coincides with the one at the end of the gap.
     (
         "*/10 2,3 * * *",
@@ -108,18 +96,8 @@ const CRON_CASES: [Row; 15] = [
         "*/30 * * * *",
         "Europe/Zurich",
         "2026-10-24T23:59:00Z",
-        &[
-            "2026-10-25T00:00:00Z",
-            "2026-10-25T00:30:00Z",
-            "2026-10-25T01:00:00Z",
-            "2026-10-25T01:30:00Z",
-        ],
-        &[
-            "2026-10-25T00:00:00Z",
-            "2026-10-25T00:30:00Z",
-            "2026-10-25T01:00:00Z",
-            "2026-10-25T01:30:00Z",
-        ],
+        &["2026-10-25T00:00:00Z", "2026-10-25T00:30:00Z", "2026-10-25T01:00:00Z", "2026-10-25T01:30:00Z"],
+        &["2026-10-25T00:00:00Z", "2026-10-25T00:30:00Z", "2026-10-25T01:00:00Z", "2026-10-25T01:30:00Z"],
     ),
     (
         "0 */2 * * *",
@@ -274,11 +252,7 @@ fn rrules_follow_dst_policy_in_gaps_and_folds() {
             let found = occurrences_after(&recurrence, t("1970-01-01T00:00:00Z"), expected.len());
             assert_eq!(format_instants(&found), expected, "{rule} {zone} {dst:?}");
             if rule.contains("UNTIL") || rule.contains("COUNT") {
-                assert_eq!(
-                    recurrence.next_after(found[found.len() - 1]),
-                    NextOccurrence::Exhausted,
-                    "{rule} {dst:?}"
-                );
+                assert_eq!(recurrence.next_after(found[found.len() - 1]), NextOccurrence::Exhausted, "{rule} {dst:?}");
             }
         }
     }
@@ -293,16 +267,12 @@ struct Times {
 
 impl Times {
     const fn daily(hours: &'static [i64], minutes: &'static [i64]) -> Self {
-        Self {
-            hours: Some(hours),
-            minutes,
-        }
+        Self { hours: Some(hours), minutes }
     }
 
     /// Whether a minute of local time, counted from 1970, is one of them.
     fn has(self, local: i64) -> bool {
-        self.hours
-            .is_none_or(|hours| hours.contains(&local.div_euclid(60).rem_euclid(24)))
+        self.hours.is_none_or(|hours| hours.contains(&local.div_euclid(60).rem_euclid(24)))
             && self.minutes.contains(&local.rem_euclid(60))
     }
 }
@@ -320,9 +290,7 @@ fn bundled_zone(name: &str) -> TimeZone {
 fn minutes_around_change(zone: &TimeZone, change: i64) -> Option<Vec<(i64, i64)>> {
     let from = change / 60 - 2000;
     let read = |minute: i64| {
-        let offset = zone
-            .to_offset(jiff::Timestamp::from_second(minute * 60).ok()?)
-            .seconds();
+        let offset = zone.to_offset(jiff::Timestamp::from_second(minute * 60).ok()?).seconds();
         // Some zones had offsets with seconds in the seventies; a model in minutes cannot represent them.
         (offset % 60 == 0).then_some((minute, minute + i64::from(offset / 60)))
     };
@@ -363,15 +331,9 @@ fn expected_instants(clock: &[(i64, i64)], shown: &BTreeMap<i64, Vec<i64>>, time
 /// Returns the clock changes of a zone from 1970 to 2100; after 2040 only every ninth, because they are regular.
 fn changes(zone: &TimeZone) -> Vec<i64> {
     let all = zone.following(jiff_instant(200_000));
-    let all = all
-        .map(|change| change.timestamp().as_second())
-        .take_while(|at| *at < 4_102_444_800);
+    let all = all.map(|change| change.timestamp().as_second()).take_while(|at| *at < 4_102_444_800);
     let all: Vec<i64> = all.collect();
-    all.iter()
-        .enumerate()
-        .filter(|(i, at)| **at < 2_208_988_800 || i % 9 == 0)
-        .map(|(_, at)| *at)
-        .collect()
+    all.iter().enumerate().filter(|(i, at)| **at < 2_208_988_800 || i % 9 == 0).map(|(_, at)| *at).collect()
 }
 
 /// Returns the occurrences after minute `from`, up to minute `to`.
@@ -394,10 +356,7 @@ const WALL_CLOCK_CASES: [(&str, Times); 5] = [
     ("0 0 * * *", Times::daily(&[0], &[0])),
     ("*/15 2 * * *", Times::daily(&[2], &[0, 15, 30, 45])),
     ("30 1,23 * * *", Times::daily(&[1, 23], &[30])),
-    (
-        "FREQ=DAILY;BYHOUR=2;BYMINUTE=5,55;BYSECOND=0",
-        Times::daily(&[2], &[5, 55]),
-    ),
+    ("FREQ=DAILY;BYHOUR=2;BYMINUTE=5,55;BYSECOND=0", Times::daily(&[2], &[5, 55])),
     (
         "FREQ=MONTHLY;BYMONTHDAY=1,2,3,4,5,6,7,8,9,10,11,12,13,14,15,16,17,18,19,20,21,22,23,24,25,26,27,28,29,30,31;\
          BYHOUR=0,3;BYMINUTE=30;BYSECOND=0",
@@ -427,20 +386,12 @@ fn occurrences_around_clock_changes_match_the_model() {
             }
         }
         // Only an exact policy makes such an expression follow the wall clock.
-        let hourly = Times {
-            hours: None,
-            minutes: &[0, 20, 40],
-        };
+        let hourly = Times { hours: None, minutes: &[0, 20, 40] };
         for (dst, _) in DstPolicy::ALL.into_iter().skip(2) {
             wall.push((compile_wall_clock_rule("*/20 * * * *", name, dst), hourly, dst));
         }
         let stepped = compile_valid(&cron_in("*/20 * * * *", name, DstPolicy::Shift));
-        let rule = rrule_in(
-            "FREQ=MINUTELY;INTERVAL=20;BYHOUR=1,2",
-            "1970-01-01T00:00:00Z",
-            name,
-            DstPolicy::Shift,
-        );
+        let rule = rrule_in("FREQ=MINUTELY;INTERVAL=20;BYHOUR=1,2", "1970-01-01T00:00:00Z", name, DstPolicy::Shift);
         let filtered = compile_valid(&rule);
         for change in changes(&zone).into_iter().step_by(stride()) {
             let Some(clock) = minutes_around_change(&zone, change) else {
@@ -464,11 +415,7 @@ fn occurrences_around_clock_changes_match_the_model() {
                 compared += 1;
             }
             let when = |passes: &dyn Fn(i64, i64) -> bool| -> Vec<i64> {
-                clock[1..]
-                    .iter()
-                    .filter(|(at, local)| passes(*at, *local))
-                    .map(|(at, _)| *at)
-                    .collect()
+                clock[1..].iter().filter(|(at, local)| passes(*at, *local)).map(|(at, _)| *at).collect()
             };
             let expected = when(&|_, local| local % 20 == 0);
             assert_eq!(occurrences_between(&stepped, from, to), expected, "{place}");

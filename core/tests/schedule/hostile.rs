@@ -26,12 +26,7 @@ fn measure_cpu_time(schedule: &Schedule) -> Duration {
         let compiling = cpu_time() - start;
         let Ok(recurrence) = compiled else { return compiling };
         let mut longest = compiling;
-        for from in [
-            "1970-01-01T00:00:00Z",
-            "2026-06-01T12:34:56Z",
-            "2500-01-01T00:00:00Z",
-            "9990-01-01T00:00:00Z",
-        ] {
+        for from in ["1970-01-01T00:00:00Z", "2026-06-01T12:34:56Z", "2500-01-01T00:00:00Z", "9990-01-01T00:00:00Z"] {
             let start = cpu_time();
             let mut at = t(from);
             for _ in 0..2 {
@@ -142,15 +137,11 @@ fn long_rules() -> Vec<String> {
     let list = |least: i64, most: i64| comma_separated((least..=most).filter(|n| *n != 0));
     let (hours, minutes) = (format!("0,{}", list(1, 23)), format!("0,{}", list(1, 59)));
     let (year_days, positions) = (list(-366, 366), list(-300, 300));
-    let days: Vec<String> = (1..=53)
-        .flat_map(|n| ["MO", "TU", "WE", "TH", "FR", "SA", "SU"].map(|day| format!("{n}{day}")))
-        .collect();
+    let days: Vec<String> =
+        (1..=53).flat_map(|n| ["MO", "TU", "WE", "TH", "FR", "SA", "SU"].map(|day| format!("{n}{day}"))).collect();
     vec![
         format!("FREQ=YEARLY;BYSETPOS={year_days}"),
-        format!(
-            "FREQ=YEARLY;BYMONTHDAY=29;BYMONTH=2;BYDAY=MO;BYSETPOS={}",
-            list(-366, -2)
-        ),
+        format!("FREQ=YEARLY;BYMONTHDAY=29;BYMONTH=2;BYDAY=MO;BYSETPOS={}", list(-366, -2)),
         format!("FREQ=WEEKLY;BYDAY=MO,TU;BYHOUR={hours};BYSETPOS={year_days}"),
         format!("FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYSETPOS={positions}"),
         format!("FREQ=DAILY;BYHOUR={hours};BYMINUTE={minutes};BYSECOND={minutes};BYDAY=MO;COUNT=400000000"),
@@ -207,14 +198,7 @@ fn large_rule_sets() -> Vec<Schedule> {
         zone: "Europe/Zurich".to_owned(),
         dst: DstPolicy::Skip,
     };
-    vec![
-        set(1, 4096, 4096),
-        set(2, 4096, 4095),
-        set(1, 4097, 0),
-        set(1, 0, 4097),
-        set(17, 0, 0),
-        set(0, 0, 0),
-    ]
+    vec![set(1, 4096, 4096), set(2, 4096, 4095), set(1, 4097, 0), set(1, 0, 4097), set(17, 0, 0), set(0, 0, 0)]
 }
 
 const START: &str = "2026-01-01T00:00:00Z";
@@ -233,11 +217,7 @@ fn rules_that_never_occur_are_rejected() {
 fn extreme_rules_stay_within_cpu_time_limit() {
     let zones = ["UTC", "Europe/Zurich", "Australia/Lord_Howe"];
     let mut costs = Vec::new();
-    let promised = if stride() == 1 {
-        CPU_TIME_LIMIT
-    } else {
-        CPU_TIME_LIMIT * UNOPTIMISED_BUILD_FACTOR
-    };
+    let promised = if stride() == 1 { CPU_TIME_LIMIT } else { CPU_TIME_LIMIT * UNOPTIMISED_BUILD_FACTOR };
     let rules = IMPOSSIBLE_RULES
         .iter()
         .chain(&EXPENSIVE_RULES)
@@ -246,12 +226,7 @@ fn extreme_rules_stay_within_cpu_time_limit() {
         .step_by(stride());
     for rule in rules {
         for zone in zones {
-            for start in [
-                START,
-                "1970-01-01T00:00:01Z",
-                "0001-01-01T00:00:00Z",
-                "9999-12-31T23:59:59Z",
-            ] {
+            for start in [START, "1970-01-01T00:00:01Z", "0001-01-01T00:00:00Z", "9999-12-31T23:59:59Z"] {
                 let schedule = rrule_in(&rule, start, zone, DstPolicy::Skip);
                 costs.push((measure_cpu_time(&schedule), format!("{rule:.80} from {start} {zone}")));
             }
@@ -264,26 +239,15 @@ fn extreme_rules_stay_within_cpu_time_limit() {
             DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both),
             DstPolicy::FOLLOW_WALL_CLOCK,
         ];
-        policies
-            .into_iter()
-            .flat_map(move |dst| zones.map(|zone| cron_in(expr, zone, dst)))
+        policies.into_iter().flat_map(move |dst| zones.map(|zone| cron_in(expr, zone, dst)))
     });
     for schedule in crons.chain(large_rule_sets()).step_by(stride()) {
         costs.push((measure_cpu_time(&schedule), format!("{:.80}", schedule.to_string())));
     }
     costs.sort();
-    let slowest: Vec<String> = costs
-        .iter()
-        .rev()
-        .take(5)
-        .map(|(took, what)| format!("{took:?}: {what}"))
-        .collect();
+    let slowest: Vec<String> = costs.iter().rev().take(5).map(|(took, what)| format!("{took:?}: {what}")).collect();
     println!("the slowest of {}:\n{}", costs.len(), slowest.join("\n"));
-    assert!(
-        costs.iter().all(|(took, _)| *took <= promised),
-        "{}",
-        slowest.join("\n")
-    );
+    assert!(costs.iter().all(|(took, _)| *took <= promised), "{}", slowest.join("\n"));
 }
 
 #[test]
@@ -449,9 +413,6 @@ fn random_text_never_panics() {
             }
             let _ = parse_duration(&random_text(&mut rng, &CRON_PIECES, 6));
         }
-        assert!(
-            compiled > 500,
-            "only {compiled} of 40,000 compiled: the pieces no longer make rules"
-        );
+        assert!(compiled > 500, "only {compiled} of 40,000 compiled: the pieces no longer make rules");
     }
 }

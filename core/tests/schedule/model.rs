@@ -36,11 +36,7 @@ struct Rule {
 
 fn random_rule(rng: &mut Rng, start: NaiveDateTime) -> Rule {
     let freq = rng.in_range(0, 6) as usize;
-    let mut rule = Rule {
-        freq,
-        interval: 1,
-        ..Rule::default()
-    };
+    let mut rule = Rule { freq, interval: 1, ..Rule::default() };
     if rng.percent(50) {
         rule.interval = rng.in_range(2, [4, 14, 9, 40, 60, 500, 9000][freq]);
     }
@@ -51,27 +47,15 @@ fn random_rule(rng: &mut Rng, start: NaiveDateTime) -> Rule {
         rule.months = rng.distinct_numbers(1, 12, 4);
     }
     if rng.percent(25) {
-        rule.month_days = rng
-            .distinct_numbers(-31, 31, 4)
-            .into_iter()
-            .filter(|d| *d != 0)
-            .collect();
+        rule.month_days = rng.distinct_numbers(-31, 31, 4).into_iter().filter(|d| *d != 0).collect();
     }
     if rng.percent(8) {
-        rule.year_days = rng
-            .distinct_numbers(-366, 366, 6)
-            .into_iter()
-            .filter(|d| *d != 0)
-            .collect();
+        rule.year_days = rng.distinct_numbers(-366, 366, 6).into_iter().filter(|d| *d != 0).collect();
     }
     if rng.percent(if freq == 0 { 10 } else { 2 }) {
         // Counted from the end, the last days of a year can belong to week -52 or -53 of the next year. python-dateutil and the engine do
         // not support that.
-        rule.weeks = rng
-            .distinct_numbers(-51, 53, 4)
-            .into_iter()
-            .filter(|n| *n != 0)
-            .collect();
+        rule.weeks = rng.distinct_numbers(-51, 53, 4).into_iter().filter(|n| *n != 0).collect();
     }
     if rng.percent(if freq == 0 { 8 } else { 2 }) {
         rule.easter = rng.distinct_numbers(-80, 240, 4);
@@ -107,10 +91,8 @@ fn random_rule(rng: &mut Rng, start: NaiveDateTime) -> Rule {
 }
 
 fn format_rule(rule: &Rule) -> String {
-    let mut text = format!(
-        "FREQ={};INTERVAL={};WKST={}",
-        FREQS[rule.freq], rule.interval, WEEKDAYS[rule.wkst as usize]
-    );
+    let mut text =
+        format!("FREQ={};INTERVAL={};WKST={}", FREQS[rule.freq], rule.interval, WEEKDAYS[rule.wkst as usize]);
     let mut list = |name: &str, values: &[i64]| {
         if !values.is_empty() {
             let values: Vec<String> = values.iter().map(i64::to_string).collect();
@@ -131,10 +113,7 @@ fn format_rule(rule: &Rule) -> String {
             0 => WEEKDAYS[*day as usize].to_owned(),
             _ => format!("{nth}{}", WEEKDAYS[*day as usize]),
         };
-        text.push_str(&format!(
-            ";BYDAY={}",
-            rule.weekdays.iter().map(named).collect::<Vec<_>>().join(",")
-        ));
+        text.push_str(&format!(";BYDAY={}", rule.weekdays.iter().map(named).collect::<Vec<_>>().join(",")));
     }
     if let Some(count) = rule.count {
         text.push_str(&format!(";COUNT={count}"));
@@ -208,14 +187,8 @@ impl Rule {
             });
         implied
             && any(&self.months, &[i64::from(date.month())])
-            && any(
-                &self.month_days,
-                &[i64::from(date.day()), back(date.day(), month_end.day())],
-            )
-            && any(
-                &self.year_days,
-                &[i64::from(date.ordinal()), back(date.ordinal(), year_end.ordinal())],
-            )
+            && any(&self.month_days, &[i64::from(date.day()), back(date.day(), month_end.day())])
+            && any(&self.year_days, &[i64::from(date.ordinal()), back(date.ordinal(), year_end.ordinal())])
             && any(&self.weeks, &week_numbers(date, self.wkst))
             && any(&self.easter, &[(date - easter(date.year())).num_days()])
             && weekday_passes
@@ -224,15 +197,8 @@ impl Rule {
     /// Keeps the members selected by BYSETPOS.
     fn apply_positions(&self, set: Vec<NaiveDateTime>) -> Vec<NaiveDateTime> {
         let len = set.len() as i64;
-        let named = |i: i64| {
-            self.positions
-                .iter()
-                .any(|p| if *p > 0 { p - 1 == i } else { len + p == i })
-        };
-        let kept = set
-            .into_iter()
-            .enumerate()
-            .filter(|(i, _)| self.positions.is_empty() || named(*i as i64));
+        let named = |i: i64| self.positions.iter().any(|p| if *p > 0 { p - 1 == i } else { len + p == i });
+        let kept = set.into_iter().enumerate().filter(|(i, _)| self.positions.is_empty() || named(*i as i64));
         kept.map(|(_, at)| at).collect()
     }
 
@@ -248,11 +214,8 @@ impl Rule {
 
     /// Returns the occurrences, and the time up to which the model is complete.
     fn occurrences(&self, start: NaiveDateTime) -> (Vec<NaiveDateTime>, NaiveDateTime) {
-        let (mut all, mut end) = if self.freq <= 3 {
-            self.occurrences_by_period(start)
-        } else {
-            self.occurrences_by_slot(start)
-        };
+        let (mut all, mut end) =
+            if self.freq <= 3 { self.occurrences_by_period(start) } else { self.occurrences_by_slot(start) };
         all.retain(|at| *at >= start && self.until.is_none_or(|until| *at <= until));
         if let Some(count) = self.count {
             if all.len() >= count {
@@ -268,11 +231,7 @@ impl Rule {
 
     fn times(&self, start: NaiveDateTime) -> Vec<NaiveTime> {
         let or = |list: &[i64], implied: u32| {
-            if list.is_empty() {
-                vec![i64::from(implied)]
-            } else {
-                list.to_vec()
-            }
+            if list.is_empty() { vec![i64::from(implied)] } else { list.to_vec() }
         };
         let mut times = Vec::new();
         for hour in or(&self.hours, start.hour()) {
@@ -390,10 +349,7 @@ fn check(rng: &mut Rng) {
         zone: "UTC".to_owned(),
         dst: DstPolicy::Shift,
     };
-    let expected: Vec<i64> = included
-        .into_iter()
-        .filter(|at| *at < end && !exdates.contains(at))
-        .collect();
+    let expected: Vec<i64> = included.into_iter().filter(|at| *at < end && !exdates.contains(at)).collect();
     match compile(&schedule) {
         Ok(recurrence) => check_occurrences(rng, &schedule, &recurrence, (start_s, end), &expected),
         Err(ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }) if one_is_empty => {}
@@ -425,11 +381,7 @@ fn check_occurrences(
     for _ in 0..8 {
         let from = rng.in_range(start - 1000, end.min(start + 400_000_000) - 1);
         let next = ours.next_after(from_unix_second(from));
-        assert!(
-            !matches!(next, NextOccurrence::GaveUp { .. }),
-            "{schedule} after {}",
-            from_unix_second(from)
-        );
+        assert!(!matches!(next, NextOccurrence::GaveUp { .. }), "{schedule} after {}", from_unix_second(from));
         let expected = expected.iter().find(|at| **at > from).copied();
         let found = next.at().map(to_unix_second).filter(|at| *at < end);
         assert_eq!(found, expected, "{schedule} after {}", from_unix_second(from));
@@ -438,9 +390,8 @@ fn check_occurrences(
 
 #[test]
 fn rrule_occurrences_match_the_day_by_day_model() {
-    let sets = std::env::var("RULES").map_or(RULE_SETS_PER_SEED / stride(), |sets| {
-        sets.parse().expect("RULES is a number")
-    });
+    let sets =
+        std::env::var("RULES").map_or(RULE_SETS_PER_SEED / stride(), |sets| sets.parse().expect("RULES is a number"));
     for seed in seeds("rrule_occurrences_match_the_day_by_day_model") {
         let mut rng = Rng(seed);
         (0..sets).for_each(|_| check(&mut rng));

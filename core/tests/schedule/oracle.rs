@@ -12,10 +12,7 @@ use std::io::Read;
 const HORIZON: &str = "2200-01-01T00:00:00Z";
 
 fn instant(value: &Value) -> Timestamp {
-    value
-        .as_str()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or_else(|| panic!("{value} is not an instant"))
+    value.as_str().and_then(|text| text.parse().ok()).unwrap_or_else(|| panic!("{value} is not an instant"))
 }
 
 fn instants(value: &Value) -> Vec<Timestamp> {
@@ -62,18 +59,10 @@ fn difference(case: &Value, zones: &BundledZones) -> Option<String> {
         after = expected;
     }
     case["after"].as_array().expect("a list").iter().find_map(|pair| {
-        let expected = if pair[1].is_null() {
-            None
-        } else {
-            Some(instant(&pair[1]))
-        };
+        let expected = if pair[1].is_null() { None } else { Some(instant(&pair[1])) };
         let found = recurrence.next_after(instant(&pair[0]));
         // Only some points have an expected occurrence after the horizon.
-        let found = if expected.is_some() {
-            found.at()
-        } else {
-            occurrence_within_horizon(found)
-        };
+        let found = if expected.is_some() { found.at() } else { occurrence_within_horizon(found) };
         (found != expected).then(|| format!("after {} comes {expected:?}, we found {found:?}", pair[0]))
     })
 }
@@ -84,9 +73,7 @@ fn read_cases() -> (String, String) {
     let bytes = std::fs::read(&path).unwrap_or_else(|error| panic!("{path}: {error}"));
     let mut text = String::new();
     if bytes.starts_with(&[0x1f, 0x8b]) {
-        flate2::read::GzDecoder::new(&bytes[..])
-            .read_to_string(&mut text)
-            .expect("gzipped text");
+        flate2::read::GzDecoder::new(&bytes[..]).read_to_string(&mut text).expect("gzipped text");
     } else {
         text = String::from_utf8(bytes).expect("text");
     }
@@ -142,9 +129,7 @@ fn calendar_rules_match_the_rrule_crate() {
     for line in read_cases().1.lines() {
         let case: Value = serde_json::from_str(line).expect("a case per line");
         let rule = case["rrule"].as_str().expect("a rule");
-        let on_calendar = ["YEARLY", "MONTHLY", "WEEKLY", "DAILY"]
-            .iter()
-            .any(|freq| rule.contains(freq));
+        let on_calendar = ["YEARLY", "MONTHLY", "WEEKLY", "DAILY"].iter().any(|freq| rule.contains(freq));
         // Like dateutil, the crate counts BYSETPOS of the first week from DTSTART.
         let is_wrong = rule.contains("WEEKLY") && rule.contains("BYSETPOS");
         if !on_calendar
@@ -155,32 +140,18 @@ fn calendar_rules_match_the_rrule_crate() {
             continue;
         }
         let dates = |name: &str, key: &str| -> String {
-            instants(&case[key])
-                .iter()
-                .map(|at| format!("\n{name}:{}", format_ical_instant(*at)))
-                .collect()
+            instants(&case[key]).iter().map(|at| format!("\n{name}:{}", format_ical_instant(*at))).collect()
         };
         let start = format_ical_instant(instant(&case["dtstart"]));
-        let text = format!(
-            "DTSTART:{start}\nRRULE:{rule}{}{}",
-            dates("RDATE", "rdate"),
-            dates("EXDATE", "exdate")
-        );
+        let text = format!("DTSTART:{start}\nRRULE:{rule}{}{}", dates("RDATE", "rdate"), dates("EXDATE", "exdate"));
         // The crate rejects ordinals below -4 and BYEASTER.
         let Ok(theirs) = text.parse::<rrule::RRuleSet>() else {
             continue;
         };
-        let expected: Vec<i64> = theirs
-            .all(8)
-            .dates
-            .into_iter()
-            .map(|at| at.timestamp_millis())
-            .collect();
+        let expected: Vec<i64> = theirs.all(8).dates.into_iter().map(|at| at.timestamp_millis()).collect();
         let recurrence = Recurrence::compile(&schedule(&case), "", &zones).unwrap_or_else(|error| panic!("{error}"));
-        let found: Vec<i64> = occurrences_after(&recurrence, Timestamp::MIN, 8)
-            .into_iter()
-            .map(|at| at.as_millis())
-            .collect();
+        let found: Vec<i64> =
+            occurrences_after(&recurrence, Timestamp::MIN, 8).into_iter().map(|at| at.as_millis()).collect();
         assert_eq!(found, expected, "{text}");
         compared += 1;
     }

@@ -51,9 +51,7 @@ impl Rng {
 
     /// Returns one to `how_many` different numbers, ascending.
     pub(crate) fn distinct_numbers(&mut self, least: i64, most: i64, how_many: i64) -> Vec<i64> {
-        let mut numbers: Vec<i64> = (0..self.in_range(1, how_many))
-            .map(|_| self.in_range(least, most))
-            .collect();
+        let mut numbers: Vec<i64> = (0..self.in_range(1, how_many)).map(|_| self.in_range(least, most)).collect();
         numbers.sort_unstable();
         numbers.dedup();
         numbers
@@ -120,11 +118,7 @@ pub(crate) fn rrule(rule: &str, dtstart: &str) -> Schedule {
 }
 
 pub(crate) fn cron_in(expr: &str, zone: &str, dst: DstPolicy) -> Schedule {
-    Schedule::Cron {
-        expr: expr.to_owned(),
-        zone: zone.to_owned(),
-        dst,
-    }
+    Schedule::Cron { expr: expr.to_owned(), zone: zone.to_owned(), dst }
 }
 
 pub(crate) fn cron(expr: &str) -> Schedule {

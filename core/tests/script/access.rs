@@ -19,17 +19,13 @@ pub(super) fn principal(line: &Line<'_>, command: &Command) -> Principal {
     match (line.number("as"), command.call()) {
         (Some(id), _) if line.verb != "refused" => Principal::Token(id),
         (_, Call::Internal | Call::Connect) => Principal::Leader,
-        _ => Principal::Key {
-            epoch: u32::try_from(line.number("epoch").unwrap_or(0)).expect("an epoch"),
-        },
+        _ => Principal::Key { epoch: u32::try_from(line.number("epoch").unwrap_or(0)).expect("an epoch") },
     }
 }
 
 fn parse_allow_list(line: &Line<'_>, key: &str) -> AllowList {
     let names = line.options.get(key).map(|names| names.split(','));
-    names.map_or(AllowList::ANY, |names| {
-        AllowList::from_names(names.filter(|name| !name.is_empty()))
-    })
+    names.map_or(AllowList::ANY, |names| AllowList::from_names(names.filter(|name| !name.is_empty())))
 }
 
 fn sealed_value(line: &Line<'_>) -> EncryptedValue {
@@ -53,13 +49,8 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
     Some(match line.verb {
         "token" => AccessChange::CreateToken(token(line, word(0))),
         "revoke" => AccessChange::RevokeToken { id: number(0) },
-        "login" => AccessChange::Login {
-            hash: [1; 32],
-            lifetime_ms: None,
-        },
-        "enter" => AccessChange::Enter {
-            node: NodeId(number(0)),
-        },
+        "login" => AccessChange::Login { hash: [1; 32], lifetime_ms: None },
+        "enter" => AccessChange::Enter { node: NodeId(number(0)) },
         "namespace" => AccessChange::SetNamespace {
             namespace: word(0).into(),
             rules: Box::new(NamespaceRules {
@@ -71,9 +62,7 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
             }),
             generation: line.number("gen"),
         },
-        "delete-namespace" => AccessChange::DeleteNamespace {
-            namespace: word(0).into(),
-        },
+        "delete-namespace" => AccessChange::DeleteNamespace { namespace: word(0).into() },
         "secret" => {
             let (namespace, name) = parse_secret_name(word(0));
             AccessChange::SetSecret {
@@ -110,13 +99,10 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
             alone: line.has("alone"),
             revoke_tokens: line.has("revoke-tokens"),
         },
-        "key-stored" => AccessChange::KeyStored {
-            node: NodeId(number(0)),
-            epoch: u32::try_from(number(1)).expect("an epoch"),
-        },
-        "used" => AccessChange::TokensUsed {
-            ids: (0..line.plain.len()).map(number).collect(),
-        },
+        "key-stored" => {
+            AccessChange::KeyStored { node: NodeId(number(0)), epoch: u32::try_from(number(1)).expect("an epoch") }
+        }
+        "used" => AccessChange::TokensUsed { ids: (0..line.plain.len()).map(number).collect() },
         "refused" => AccessChange::CallsRefused(vec![Refusal {
             principal: line.number("as").map(Principal::Token),
             address: Some([10, 0, 0, 9].into()),
@@ -128,12 +114,7 @@ pub(super) fn parse_access_change(line: &Line<'_>) -> Option<AccessChange> {
 }
 
 fn token(line: &Line<'_>, name: &str) -> NewToken {
-    let role: Role = line
-        .options
-        .get("role")
-        .unwrap_or(&"submitter")
-        .parse()
-        .expect("a role");
+    let role: Role = line.options.get("role").unwrap_or(&"submitter").parse().expect("a role");
     let exchange = line.number("uses").map(|uses| TokenExchangeTerms {
         uses_left: u32::try_from(uses).expect("a number of uses"),
         lifetime_ms: line.number("then"),
@@ -162,11 +143,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
     for (key, value) in scan(Key::access_tokens_range(0)) {
         let id = decode_access_token(&key).expect("a token");
         let token: AccessToken = decode(Kind::AccessToken, &value).expect("a token");
-        let _ = write!(
-            out,
-            "  token {id} {} {} in {}",
-            token.name, token.rights.role, token.rights.namespaces
-        );
+        let _ = write!(out, "  token {id} {} {} in {}", token.name, token.rights.role, token.rights.namespaces);
         if let Some(at) = token.expires_at {
             let _ = write!(out, " until={}", at.as_millis());
         }
@@ -209,9 +186,7 @@ pub(super) fn show_audit(tables: &MemTables, out: &mut String) {
         let (from, to) = Key::audit_range_from(log, 0);
         for (_, value) in tables.scan(Table::Audit, &from, &to, 1000).expect("readable") {
             let line: AuditLine = decode(Kind::AuditLine, &value).expect("a line");
-            let who = line
-                .principal
-                .map_or("nobody".into(), |principal| principal.to_string());
+            let who = line.principal.map_or("nobody".into(), |principal| principal.to_string());
             let outcome = match line.outcome {
                 AuditOutcome::Done => "done".to_owned(),
                 AuditOutcome::Refused(times) => format!("refused {times} times"),

@@ -83,11 +83,7 @@ impl ScriptRunner {
         let mut batch: Vec<CommandWithOrigin> = Vec::new();
         let mut workers: Vec<Option<String>> = Vec::new();
         let mut stale_term = false;
-        for text in script
-            .lines()
-            .map(str::trim)
-            .filter(|l| !l.is_empty() && !l.starts_with('#'))
-        {
+        for text in script.lines().map(str::trim).filter(|l| !l.is_empty() && !l.starts_with('#')) {
             let (text, joined) = match text.strip_suffix('&') {
                 Some(text) => (text, true),
                 None => (text, false),
@@ -122,12 +118,7 @@ impl ScriptRunner {
                     batch.push(self.item(&line));
                     if !joined {
                         let proposer = if stale_term { self.term - 1 } else { self.term };
-                        self.apply(
-                            &mut out,
-                            proposer,
-                            std::mem::take(&mut batch),
-                            std::mem::take(&mut workers),
-                        );
+                        self.apply(&mut out, proposer, std::mem::take(&mut batch), std::mem::take(&mut workers));
                         stale_term = false;
                     }
                 }
@@ -149,9 +140,7 @@ impl ScriptRunner {
     }
 
     fn show_payload(&self, out: &mut String, id: &str) {
-        let task: Task = self
-            .read(&Key::Task(TaskId(id.parse().expect("task id"))), Kind::Task)
-            .expect("task");
+        let task: Task = self.read(&Key::Task(TaskId(id.parse().expect("task id"))), Kind::Task).expect("task");
         let _ = writeln!(out, "  payload {}", String::from_utf8_lossy(&task.spec.action.bytes));
     }
 
@@ -162,10 +151,7 @@ impl ScriptRunner {
         let inputs: Vec<String> = run.inputs.iter().map(text).collect();
         let follows = run.followed_run().map_or("-".to_owned(), |run| run.to_string());
         let (time, params) = (run.occurrence_time().as_millis(), &run.params);
-        let _ = writeln!(
-            out,
-            "  follows={follows} time={time} params={params:?} inputs={inputs:?}"
-        );
+        let _ = writeln!(out, "  follows={follows} time={time} params={params:?} inputs={inputs:?}");
     }
 
     /// Shows the workers that would get a child of a run.
@@ -177,16 +163,9 @@ impl ScriptRunner {
 
     fn apply(&mut self, out: &mut String, proposer: u64, items: Vec<CommandWithOrigin>, workers: Vec<Option<String>>) {
         self.index += 1;
-        let entry = Entry {
-            term: proposer,
-            now: self.now,
-            items,
-        };
+        let entry = Entry { term: proposer, now: self.now, items };
         let mut staged = StagedView::new(&self.tables);
-        let position = LogPosition {
-            index: self.index,
-            term: self.term,
-        };
+        let position = LogPosition { index: self.index, term: self.term };
         let outcomes = apply_entry(&mut staged, position, &entry).expect("tables in memory have no faults");
         let changes = staged.into_changes();
         self.tables.write(changes);
@@ -213,10 +192,7 @@ impl ScriptRunner {
     }
 
     fn session(&self, worker: &str) -> SessionId {
-        *self
-            .sessions
-            .get(worker)
-            .unwrap_or_else(|| panic!("worker {worker} has no session"))
+        *self.sessions.get(worker).unwrap_or_else(|| panic!("worker {worker} has no session"))
     }
 
     /// Returns the session of a worker, and the opening in the line or else the latest one.
@@ -235,10 +211,7 @@ impl ScriptRunner {
             return token(word);
         }
         let record: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
-        let (token, _) = record
-            .state
-            .current_attempt_and_session()
-            .expect("run has a holder; name the token");
+        let (token, _) = record.state.current_attempt_and_session().expect("run has a holder; name the token");
         token
     }
 
@@ -251,11 +224,7 @@ impl ScriptRunner {
             return *self.sessions.values().next().expect("some worker has a session");
         };
         let named = line.options.get("token").map(|word| token(word));
-        let attempt = record
-            .attempts
-            .iter()
-            .rev()
-            .find(|a| named.is_none_or(|named| a.token == named));
+        let attempt = record.attempts.iter().rev().find(|a| named.is_none_or(|named| a.token == named));
         match (record.state.current_attempt_and_session(), attempt) {
             (Some((token, session)), _) if named.is_none_or(|named| named == token) => session,
             (_, Some(attempt)) => self.session(&attempt.worker),
@@ -265,10 +234,9 @@ impl ScriptRunner {
 
     fn item(&self, line: &Line<'_>) -> CommandWithOrigin {
         let request = line.options.get("req").map(|key| match key.split_once('/') {
-            Some((expires, nonce)) => RequestKey::Client {
-                expires_at: parse_timestamp(expires),
-                nonce: nonce.parse().expect("nonce"),
-            },
+            Some((expires, nonce)) => {
+                RequestKey::Client { expires_at: parse_timestamp(expires), nonce: nonce.parse().expect("nonce") }
+            }
             None => RequestKey::Caller {
                 namespace: line.options.get("namespace").copied().unwrap_or("default").into(),
                 key: (*key).into(),
@@ -289,20 +257,12 @@ impl ScriptRunner {
     }
 
     fn command(&self, line: &Line<'_>) -> Command {
-        let word = |i: usize| {
-            *line
-                .plain
-                .get(i)
-                .unwrap_or_else(|| panic!("{} needs more arguments", line.verb))
-        };
+        let word = |i: usize| *line.plain.get(i).unwrap_or_else(|| panic!("{} needs more arguments", line.verb));
         let nth_task = || task_ref(word(0));
         let generation = line.number("gen").unwrap_or(1);
         match line.verb {
             "submit" => submit(line, word(0)),
-            "dequeue" => Command::Dequeue {
-                task: nth_task(),
-                kill: line.has("kill"),
-            },
+            "dequeue" => Command::Dequeue { task: nth_task(), kill: line.has("kill") },
             "move" => Command::Move {
                 task: nth_task(),
                 generation,
@@ -324,10 +284,7 @@ impl ScriptRunner {
             "configure" => configure(line),
             "delete-history" => Command::DeleteHistory {
                 task: nth_task(),
-                runs: line.plain[1..]
-                    .iter()
-                    .map(|word| word.parse().expect("number"))
-                    .collect(),
+                runs: line.plain[1..].iter().map(|word| word.parse().expect("number")).collect(),
                 lines_before: line.timestamp("lines_before"),
             },
             "run" => Command::Trigger {
@@ -336,15 +293,8 @@ impl ScriptRunner {
             },
             "retry" => Command::Retry { run: run_id(word(0)) },
             "cancel" => Command::Cancel { run: run_id(word(0)) },
-            "cancel-all" => Command::CancelAll {
-                task: nth_task(),
-                only_backfills: line.has("backfills"),
-            },
-            "pause" => Command::Pause {
-                task: nth_task(),
-                until: line.timestamp("until"),
-                note: "note".into(),
-            },
+            "cancel-all" => Command::CancelAll { task: nth_task(), only_backfills: line.has("backfills") },
+            "pause" => Command::Pause { task: nth_task(), until: line.timestamp("until"), note: "note".into() },
             "resume" => Command::Resume {
                 task: nth_task(),
                 generation,
@@ -358,34 +308,21 @@ impl ScriptRunner {
                 at_once: line.has("at-once"),
                 repeat: line.has("repeat"),
             },
-            "clear-spool" => Command::ClearSpool {
-                upto: line.number("upto").unwrap_or(u64::MAX),
-            },
-            "shutdown" => Command::Shutdown {
-                message: "maintenance".into(),
-            },
-            "restored" => Command::Restored {
-                message: "restored".into(),
-                skipped_ids: line.number("skip").unwrap_or(0),
-            },
+            "clear-spool" => Command::ClearSpool { upto: line.number("upto").unwrap_or(u64::MAX) },
+            "shutdown" => Command::Shutdown { message: "maintenance".into() },
+            "restored" => {
+                Command::Restored { message: "restored".into(), skipped_ids: line.number("skip").unwrap_or(0) }
+            }
             "start" => Command::Start,
             "beat" => Command::Beat,
-            "drain" => Command::Drain {
-                items: line.plain.iter().map(|word| drain_item(word, generation)).collect(),
-            },
+            "drain" => Command::Drain { items: line.plain.iter().map(|word| drain_item(word, generation)).collect() },
             "fire" => Command::Fire {
                 leader_since: Timestamp::from_millis(line.number("leader_since").unwrap_or(0) as i64),
                 items: vec![fire_item(line, word(0), generation)],
             },
-            "due" => Command::Due {
-                runs: line.plain.iter().map(|word| run_id(word)).collect(),
-            },
-            "assign" => Command::Assign {
-                items: line.plain.iter().map(|word| self.assign_item(word)).collect(),
-            },
-            "assign-submitted" => Command::AssignSubmitted {
-                session: self.session(word(0)),
-            },
+            "due" => Command::Due { runs: line.plain.iter().map(|word| run_id(word)).collect() },
+            "assign" => Command::Assign { items: line.plain.iter().map(|word| self.assign_item(word)).collect() },
+            "assign-submitted" => Command::AssignSubmitted { session: self.session(word(0)) },
             "grant" => {
                 let run = run_id(word(0));
                 Command::Grant {
@@ -434,17 +371,11 @@ impl ScriptRunner {
                     other => panic!("unknown resolution {other}"),
                 },
             },
-            "zone-data" => Command::SetZoneData {
-                version: word(0).to_owned(),
-            },
-            "reset-clock" => Command::ResetClock {
-                to: parse_timestamp(word(0)),
-            },
+            "zone-data" => Command::SetZoneData { version: word(0).to_owned() },
+            "reset-clock" => Command::ResetClock { to: parse_timestamp(word(0)) },
             "open" => Command::SessionOpen {
                 worker: word(0).into(),
-                journal: line
-                    .number("journal")
-                    .map_or_else(|| default_journal_id(word(0)), u128::from),
+                journal: line.number("journal").map_or_else(|| default_journal_id(word(0)), u128::from),
                 node: None,
                 slots: 4,
                 labels: labels(line, "labels"),
@@ -462,11 +393,7 @@ impl ScriptRunner {
             "expire" => {
                 let (session, bound) = self.session_and_open_token(line, word(0));
                 let silent_ms = line.number("silent").unwrap_or(11_000);
-                Command::SessionExpire {
-                    session,
-                    bound,
-                    silent_ms,
-                }
+                Command::SessionExpire { session, bound, silent_ms }
             }
             "searched-again" => Command::SearchedAgain {
                 task: TaskId(word(0).parse().expect("task id")),
@@ -490,10 +417,7 @@ impl ScriptRunner {
                 generation,
                 problem: line.options.get("problem").map(|problem| (*problem).to_owned()),
             },
-            "drain-worker" => Command::DrainWorker {
-                worker: word(0).into(),
-                note: "disk".into(),
-            },
+            "drain-worker" => Command::DrainWorker { worker: word(0).into(), note: "disk".into() },
             "undrain-worker" => Command::UndrainWorker { worker: word(0).into() },
             "forget-worker" => Command::ForgetWorker { worker: word(0).into() },
             // The workers are those that the leader would select.
@@ -501,15 +425,9 @@ impl ScriptRunner {
                 let run = run_id(word(0));
                 let parent: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
                 let workers = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
-                let status: TaskStatus = self
-                    .read(&Key::Status(run.task), Kind::TaskStatus)
-                    .expect("task exists");
+                let status: TaskStatus = self.read(&Key::Status(run.task), Kind::TaskStatus).expect("task exists");
                 let generation = line.number("gen").unwrap_or(status.generation);
-                Command::Expand {
-                    run,
-                    generation,
-                    workers,
-                }
+                Command::Expand { run, generation, workers }
             }
             "close" => {
                 let (session, bound) = self.session_and_open_token(line, word(0));
@@ -532,30 +450,15 @@ impl ScriptRunner {
     fn result(&self, line: &Line<'_>, verdict: &str) -> RunResult {
         let verdict = match verdict {
             "ok" => Verdict::Success,
-            "fail" => Verdict::Failure {
-                reason: "exit code 1".into(),
-            },
-            "stopping" => Verdict::Abandoned {
-                reason: "killed: the worker is stopping".into(),
-                stopping: true,
-            },
-            "cut-off" => Verdict::Abandoned {
-                reason: "killed: the worker lost contact with the leader".into(),
-                stopping: false,
-            },
-            "give-up" => Verdict::GiveUp {
-                reason: "no such order".into(),
-            },
-            "vanished" => Verdict::Unknown {
-                reason: "it is not there".into(),
-            },
-            "unknown" => Verdict::Lost {
-                reason: "its worker was restarted while it ran".into(),
-            },
-            "snooze" => Verdict::Snooze {
-                delay_ms: line.number("by").expect("by="),
-                reason: "busy".into(),
-            },
+            "fail" => Verdict::Failure { reason: "exit code 1".into() },
+            "stopping" => Verdict::Abandoned { reason: "killed: the worker is stopping".into(), stopping: true },
+            "cut-off" => {
+                Verdict::Abandoned { reason: "killed: the worker lost contact with the leader".into(), stopping: false }
+            }
+            "give-up" => Verdict::GiveUp { reason: "no such order".into() },
+            "vanished" => Verdict::Unknown { reason: "it is not there".into() },
+            "unknown" => Verdict::Lost { reason: "its worker was restarted while it ran".into() },
+            "snooze" => Verdict::Snooze { delay_ms: line.number("by").expect("by="), reason: "busy".into() },
             "cancelled" => Verdict::Cancelled,
             other => panic!("unknown verdict {other}"),
         };
@@ -568,9 +471,7 @@ impl ScriptRunner {
             ended_at,
             // Lines are separated by `|`.
             output_tail: text("output").replace('|', "\n").into_bytes(),
-            result: text("result")
-                .as_bytes()
-                .repeat(line.number("repeat").unwrap_or(1) as usize),
+            result: text("result").as_bytes().repeat(line.number("repeat").unwrap_or(1) as usize),
             usage: None,
         }
     }
@@ -579,10 +480,7 @@ impl ScriptRunner {
         let (run, worker) = word.split_once('>').expect("RUN>WORKER");
         // `RUN>>WORKER` prefetches.
         let (prefetch, worker) = (worker.starts_with('>'), worker.trim_start_matches('>'));
-        AssignItem {
-            prefetch,
-            ..AssignItem::new(run_id(run), self.session(worker))
-        }
+        AssignItem { prefetch, ..AssignItem::new(run_id(run), self.session(worker)) }
     }
 
     /// Shows the status of each calendar's source.
@@ -592,10 +490,7 @@ impl ScriptRunner {
             let (_, name) = decode_source_status(&key).expect("a calendar");
             let status: SourceStatus = decode(Kind::SourceStatus, &value).expect("status");
             let (read, next) = (status.read_at.as_millis(), status.next_at.as_millis());
-            let line = format!(
-                "  {name} read={read} next={next} failures={} {}",
-                status.failures, status.problem
-            );
+            let line = format!("  {name} read={read} next={next} failures={} {}", status.failures, status.problem);
             let _ = writeln!(out, "{}", line.trim_end());
         }
     }
@@ -625,9 +520,7 @@ impl ScriptRunner {
             let _ = writeln!(
                 out,
                 "  run {id}{} {} at={} tries={} losses={} stale={}{}{}",
-                run.required_worker()
-                    .map(|worker| format!(" for {worker}"))
-                    .unwrap_or_default(),
+                run.required_worker().map(|worker| format!(" for {worker}")).unwrap_or_default(),
                 show_state(run.state),
                 run.scheduled_at.as_millis(),
                 run.tries,
@@ -638,11 +531,7 @@ impl ScriptRunner {
                 } else {
                     format!(" result={}", String::from_utf8_lossy(&run.result))
                 },
-                if run.reason.is_empty() {
-                    String::new()
-                } else {
-                    format!(" ({})", run.reason)
-                },
+                if run.reason.is_empty() { String::new() } else { format!(" ({})", run.reason) },
             );
         }
         let meta: SchedulerMetadata = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
@@ -668,10 +557,7 @@ impl ScriptRunner {
         for (key, value) in self.tables.scan(Table::Groups, &from, &to, 1000).expect("readable") {
             let (_, name) = sched_core::tables::decode_queue(&key).expect("a queue");
             let [scheduled, waiting, running, failed]: [u64; 4] = decode(Kind::QueueCounts, &value).expect("counts");
-            let _ = writeln!(
-                out,
-                "  {name} scheduled={scheduled} waiting={waiting} running={running} failed={failed}"
-            );
+            let _ = writeln!(out, "  {name} scheduled={scheduled} waiting={waiting} running={running} failed={failed}");
         }
     }
 
@@ -679,9 +565,7 @@ impl ScriptRunner {
     fn show_ready_list(&self, out: &mut String) {
         let ready = self.tables.scan(Table::Ready, &[], &[0xff; 34], 1000);
         for (key, _) in ready.expect("readable") {
-            let ReadyPosition {
-                priority, due: at, run, ..
-            } = decode_ready_list_key(&key).expect("ready key");
+            let ReadyPosition { priority, due: at, run, .. } = decode_ready_list_key(&key).expect("ready key");
             let _ = writeln!(out, "  {run} priority={priority} at={}", at.as_millis());
         }
     }
@@ -693,12 +577,7 @@ impl ScriptRunner {
             let _ = writeln!(out, "  {key} = {}", config.value(key));
         }
         let meta: SchedulerMetadata = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
-        let _ = writeln!(
-            out,
-            "  ended tasks: {} of {}",
-            meta.ended_tasks,
-            config.ended_tasks_max()
-        );
+        let _ = writeln!(out, "  ended tasks: {} of {}", meta.ended_tasks, config.ended_tasks_max());
     }
 
     fn explain(&self, out: &mut String, what: &str) {

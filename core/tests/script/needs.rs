@@ -52,27 +52,15 @@ impl ScriptRunner {
             "needs" => self.show_needs(out, line.plain[0]),
             "work" => {
                 let (run, verdict) = (line.plain[0], line.plain[1]);
-                let options: Vec<String> = line
-                    .options
-                    .iter()
-                    .map(|(key, value)| format!("{key}={value}"))
-                    .collect();
-                let said = self.run(&format!(
-                    "assign {run}>w\ncomplete {run} {verdict} {}",
-                    options.join(" ")
-                ));
+                let options: Vec<String> = line.options.iter().map(|(key, value)| format!("{key}={value}")).collect();
+                let said = self.run(&format!("assign {run}>w\ncomplete {run} {verdict} {}", options.join(" ")));
                 let _ = writeln!(out, "{run}: {}", said.lines().last().expect("a reply"));
             }
             _ if !line.plain.is_empty() => {
                 let planned = &mut self.releaser.planned;
                 let position = planned.iter().position(|(run, _)| *run == run_id(line.plain[0]));
                 let (_, command) = planned.remove(position.expect("the release is planned"));
-                self.apply(
-                    out,
-                    self.term,
-                    vec![CommandWithOrigin::from_leader(command)],
-                    vec![None],
-                );
+                self.apply(out, self.term, vec![CommandWithOrigin::from_leader(command)], vec![None]);
             }
             _ => {
                 self.plan_releases();
@@ -81,12 +69,7 @@ impl ScriptRunner {
                 }
                 for (run, command) in std::mem::take(&mut self.releaser.planned) {
                     let _ = write!(out, "release {run}: ");
-                    self.apply(
-                        out,
-                        self.term,
-                        vec![CommandWithOrigin::from_leader(command)],
-                        vec![None],
-                    );
+                    self.apply(out, self.term, vec![CommandWithOrigin::from_leader(command)], vec![None]);
                 }
             }
         }
@@ -95,28 +78,18 @@ impl ScriptRunner {
     fn plan_releases(&mut self) {
         let mut runs = BTreeSet::new();
         for (from, to) in std::mem::take(&mut self.releaser.ranges) {
-            let keys = self
-                .tables
-                .scan(Table::Groups, &from, &to, usize::MAX)
-                .expect("readable");
+            let keys = self.tables.scan(Table::Groups, &from, &to, usize::MAX).expect("readable");
             runs.extend(keys.iter().map(|(key, _)| decode_run(key).expect("a run")));
         }
         let mut calendars = |task: &TaskStatus| {
             let compile = |name: &String| {
-                let calendar: Calendar = self
-                    .read(&Key::Calendar(&task.namespace, name), Kind::Calendar)
-                    .expect("calendar");
-                (
-                    name.clone(),
-                    Arc::new(ClosedTimes::compile(&calendar.spec, &Utc).expect("valid")),
-                )
+                let calendar: Calendar =
+                    self.read(&Key::Calendar(&task.namespace, name), Kind::Calendar).expect("calendar");
+                (name.clone(), Arc::new(ClosedTimes::compile(&calendar.spec, &Utc).expect("valid")))
             };
             Ok(Calendars::new(task.bounds.calendars.iter().map(compile).collect(), 0))
         };
-        let mut inputs = PairingInputs {
-            zones: &Utc,
-            calendars: &mut calendars,
-        };
+        let mut inputs = PairingInputs { zones: &Utc, calendars: &mut calendars };
         let plan = |run| Some((run, plan_release(&self.tables, &mut inputs, run).expect("readable")?));
         let planned: Vec<_> = runs.into_iter().filter_map(plan).collect();
         self.releaser.planned.extend(planned);
@@ -126,12 +99,7 @@ impl ScriptRunner {
         let (from, to) = Key::task_runs_range(run_id(&format!("{task}:1")).task, 0);
         for (_, value) in self.tables.scan(Table::Runs, &from, &to, 1000).expect("readable") {
             let run: Run = decode(Kind::Run, &value).expect("run");
-            let mut line = format!(
-                "  run {} at={} {}",
-                run.id,
-                run.scheduled_at.as_millis(),
-                show_state(run.state)
-            );
+            let mut line = format!("  run {} at={} {}", run.id, run.scheduled_at.as_millis(), show_state(run.state));
             for needed in needed_runs(&self.tables, &run).expect("readable") {
                 let _ = write!(line, " needs={needed}");
             }

@@ -29,12 +29,6 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
 
 /// Returns the review that the leader would propose.
 pub(super) fn plan_review(tables: &MemTables, now: Timestamp) -> Command {
-    let due = open_problems(tables)
-        .into_iter()
-        .filter(|problem| problem.needs_review(tables, now).expect("readable"));
-    Command::Problems {
-        open: Vec::new(),
-        close: Vec::new(),
-        review: due.map(|problem| problem.id).collect(),
-    }
+    let due = open_problems(tables).into_iter().filter(|problem| problem.needs_review(tables, now).expect("readable"));
+    Command::Problems { open: Vec::new(), close: Vec::new(), review: due.map(|problem| problem.id).collect() }
 }

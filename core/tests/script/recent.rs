@@ -25,12 +25,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
         let id = decode_task(&key).expect("task key");
         let status: TaskStatus = decode(Kind::TaskStatus, &value).expect("status");
         let marks: Vec<&str> = status.recent.strip.outcomes().map(OccurrenceOutcome::as_str).collect();
-        let _ = writeln!(
-            out,
-            "  task {id} [{}] usual={:?}",
-            marks.join(" "),
-            status.recent.usual_ms
-        );
+        let _ = writeln!(out, "  task {id} [{}] usual={:?}", marks.join(" "), status.recent.usual_ms);
     }
 }
 

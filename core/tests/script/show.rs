@@ -34,14 +34,7 @@ pub(super) fn show_state(state: RunState) -> String {
 pub(super) fn show_reply(reply: &Reply) -> String {
     match reply {
         Reply::Done => "done".into(),
-        Reply::Task {
-            id,
-            name,
-            state,
-            next,
-            unchanged,
-            ..
-        } => {
+        Reply::Task { id, name, state, next, unchanged, .. } => {
             format!(
                 "task {id} {} {} next={}{}",
                 name.as_deref().unwrap_or("-"),
@@ -96,9 +89,7 @@ pub(super) fn show_effect(effect: &LeaderHint) -> Option<String> {
         LeaderHint::OccurrencesMissed { task, line } => format!("missed {task} line {line}"),
         LeaderHint::WakeNotifier => "notify".into(),
         LeaderHint::WakeDrain => "drain".into(),
-        LeaderHint::StartAttempt {
-            run, token, session, ..
-        } => format!("start {run} {token} on {session}"),
+        LeaderHint::StartAttempt { run, token, session, .. } => format!("start {run} {token} on {session}"),
         LeaderHint::Kill { run, token, session } => format!("kill {run} {token} on {session}"),
         LeaderHint::WorkerDrained { worker, drained: true } => format!("{worker} drained"),
         LeaderHint::WorkerDrained { worker, drained: false } => format!("{worker} undrained"),

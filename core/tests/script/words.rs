@@ -47,11 +47,7 @@ impl<'a> Line<'a> {
     }
 
     pub(super) fn number(&self, key: &str) -> Option<u64> {
-        self.options.get(key).map(|value| {
-            value
-                .parse()
-                .unwrap_or_else(|_| panic!("{key}={value} is not a number"))
-        })
+        self.options.get(key).map(|value| value.parse().unwrap_or_else(|_| panic!("{key}={value} is not a number")))
     }
 }
 
@@ -63,10 +59,9 @@ pub(super) fn parse_next_run(text: Option<&&str>) -> NextRun {
     match text {
         None | Some(&"never") => NextRun::Never,
         Some(text) => match text.strip_prefix("gave-up:") {
-            Some(retry_at) => NextRun::GaveUp {
-                retry_at: parse_timestamp(retry_at),
-                searched_until: parse_timestamp(retry_at),
-            },
+            Some(retry_at) => {
+                NextRun::GaveUp { retry_at: parse_timestamp(retry_at), searched_until: parse_timestamp(retry_at) }
+            }
             None => NextRun::At(parse_timestamp(text)),
         },
     }
@@ -77,10 +72,7 @@ pub(super) fn task_ref(word: &str) -> TaskRef {
         Ok(id) => TaskRef::Id(TaskId(id)),
         Err(_) => {
             let (namespace, name) = word.split_once('/').unwrap_or(("default", word));
-            TaskRef::Name {
-                namespace: namespace.into(),
-                name: name.into(),
-            }
+            TaskRef::Name { namespace: namespace.into(), name: name.into() }
         }
     }
 }
@@ -90,30 +82,20 @@ pub(super) fn run_id(word: &str) -> RunId {
 }
 
 pub(super) fn token(word: &str) -> AttemptToken {
-    let (index, position) = word
-        .split_once('.')
-        .unwrap_or_else(|| panic!("{word:?} is not a token"));
-    AttemptToken {
-        index: index.parse().expect("index"),
-        position: position.parse().expect("position"),
-    }
+    let (index, position) = word.split_once('.').unwrap_or_else(|| panic!("{word:?} is not a token"));
+    AttemptToken { index: index.parse().expect("index"), position: position.parse().expect("position") }
 }
 
 /// The default journal of a worker.
 pub(super) fn default_journal_id(worker: &str) -> u128 {
-    worker
-        .bytes()
-        .fold(0, |journal, byte| (journal << 8) | u128::from(byte))
+    worker.bytes().fold(0, |journal, byte| (journal << 8) | u128::from(byte))
 }
 
 /// `at_record=N` or `at_record=N/x`: the end of a worker's journal, with hash `x`.
 pub(super) fn position(line: &Line<'_>) -> Option<JournalPosition> {
     let word = line.options.get("at_record")?;
     let (length, head) = word.split_once('/').unwrap_or((word, "1"));
-    Some(JournalPosition {
-        length: length.parse().expect("length"),
-        head: [head.parse().expect("head"); 16],
-    })
+    Some(JournalPosition { length: length.parse().expect("length"), head: [head.parse().expect("head"); 16] })
 }
 
 /// `openings=1,2`: the openings in the worker's journal, oldest first.
@@ -124,23 +106,13 @@ pub(super) fn parse_openings(line: &Line<'_>) -> Vec<u64> {
 
 pub(super) fn schedule(line: &Line<'_>) -> Schedule {
     if let (Some(at), Some(before_ms)) = (line.options.get("at"), line.number("before")) {
-        Schedule::Before {
-            event: parse_timestamp(at),
-            before_ms,
-        }
+        Schedule::Before { event: parse_timestamp(at), before_ms }
     } else if let Some(at) = line.options.get("at") {
         Schedule::At(parse_timestamp(at))
     } else if let Some(every) = line.number("every") {
-        Schedule::Every {
-            every_ms: every,
-            anchor: line.timestamp("anchor").unwrap_or(Timestamp::EPOCH),
-        }
+        Schedule::Every { every_ms: every, anchor: line.timestamp("anchor").unwrap_or(Timestamp::EPOCH) }
     } else if let Some(fields) = line.options.get("cron") {
-        Schedule::Cron {
-            expr: fields.replace('_', " "),
-            zone: "UTC".into(),
-            dst: Default::default(),
-        }
+        Schedule::Cron { expr: fields.replace('_', " "), zone: "UTC".into(), dst: Default::default() }
     } else if let Some(rule) = line.options.get("rrule") {
         Schedule::Rrule {
             rules: vec![(*rule).to_owned()],
@@ -159,11 +131,7 @@ pub(super) fn schedule(line: &Line<'_>) -> Schedule {
             Some(&"failure") => RequiredOutcome::Failure,
             Some(_) => RequiredOutcome::Any,
         };
-        Schedule::After {
-            parents: parents.split(',').map(task_ref).collect(),
-            on,
-            each,
-        }
+        Schedule::After { parents: parents.split(',').map(task_ref).collect(), on, each }
     } else if line.has("manual") {
         Schedule::Manual
     } else {
@@ -173,10 +141,7 @@ pub(super) fn schedule(line: &Line<'_>) -> Schedule {
 
 /// Policies are given by their names: `tries=3`.
 fn policy(line: &Line<'_>) -> PolicySpec {
-    let given = line
-        .options
-        .iter()
-        .filter(|(name, _)| PolicyField::from_name(name).is_ok());
+    let given = line.options.iter().filter(|(name, _)| PolicyField::from_name(name).is_ok());
     PolicySpec::parse(given).unwrap_or_else(|e| panic!("{e}"))
 }
 
@@ -203,11 +168,7 @@ pub(super) fn submit(line: &Line<'_>, name: &str) -> Command {
         (Some(at), None) => NextRun::At(at),
         (_, first) => parse_next_run(first),
     };
-    Command::Submit {
-        policy: Box::new(default_resolved_policy(&spec)),
-        spec: Box::new(spec),
-        first,
-    }
+    Command::Submit { policy: Box::new(default_resolved_policy(&spec)), spec: Box::new(spec), first }
 }
 
 /// Replaces the whole definition of a task; without `next`, its next run time stays.
@@ -232,15 +193,11 @@ pub(super) fn configure(line: &Line<'_>) -> Command {
         }
     }
     let unset = line.plain.iter().filter_map(|word| word.strip_prefix('-'));
-    Command::Configure {
-        set: Box::new(set),
-        unset: unset.map(str::to_owned).collect(),
-    }
+    Command::Configure { set: Box::new(set), unset: unset.map(str::to_owned).collect() }
 }
 
 fn default_resolved_policy(spec: &TaskSpec) -> Policy {
-    spec.resolve_policy(&Policy::default())
-        .unwrap_or_else(|e| panic!("{e}"))
+    spec.resolve_policy(&Policy::default()).unwrap_or_else(|e| panic!("{e}"))
 }
 
 pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
@@ -266,11 +223,7 @@ pub(super) fn spec(line: &Line<'_>, name: &str) -> TaskSpec {
 
 pub(super) fn drain_item(word: &str, generation: u64) -> SpoolReleaseItem {
     let (seq, at) = word.split_once('>').expect("SEQ>NEXT");
-    SpoolReleaseItem {
-        seq: seq.parse().expect("seq"),
-        generation,
-        next: parse_next_run(Some(&at)),
-    }
+    SpoolReleaseItem { seq: seq.parse().expect("seq"), generation, next: parse_next_run(Some(&at)) }
 }
 
 pub(super) fn times(line: &Line<'_>, key: &str) -> Vec<Timestamp> {
@@ -290,10 +243,7 @@ pub(super) fn missed_range(text: &str) -> MissedRange {
 
 /// `due=FIRST..LAST/COUNT handled=N`.
 pub(super) fn due_occurrences(line: &Line<'_>) -> Option<DueOccurrences> {
-    Some(DueOccurrences {
-        range: missed_range(line.options.get("due")?),
-        handled: line.number("handled").unwrap_or(0),
-    })
+    Some(DueOccurrences { range: missed_range(line.options.get("due")?), handled: line.number("handled").unwrap_or(0) })
 }
 
 pub(super) fn fire_item(line: &Line<'_>, task: &str, generation: u64) -> FireItem {
@@ -329,15 +279,9 @@ fn closed_range(line: &Line<'_>) -> Option<CalendarSkippedRange> {
 pub(super) fn calendar(line: &Line<'_>) -> CalendarSpec {
     let interval = |text: &str| {
         let (from, to) = text.split_once("..").expect("FROM..TO");
-        Interval {
-            from: parse_timestamp(from),
-            to: parse_timestamp(to),
-        }
+        Interval { from: parse_timestamp(from), to: parse_timestamp(to) }
     };
-    let source = |url: &&str| CalendarSource {
-        url: (*url).to_owned(),
-        ..CalendarSource::default()
-    };
+    let source = |url: &&str| CalendarSource { url: (*url).to_owned(), ..CalendarSource::default() };
     CalendarSpec {
         source: line.options.get("source").map(source).map(Box::new),
         ..CalendarSpec::new(

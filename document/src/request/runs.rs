@@ -96,10 +96,6 @@ enum LostRunOutcome {
 impl ResolveLostRun {
     /// Returns the message for a run.
     pub fn to_message(&self, run: v1::RunId) -> v1::ResolveRequest {
-        v1::ResolveRequest {
-            request: None,
-            run: Some(run),
-            resolution: self.outcome as i32,
-        }
+        v1::ResolveRequest { request: None, run: Some(run), resolution: self.outcome as i32 }
     }
 }

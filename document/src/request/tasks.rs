@@ -1,8 +1,5 @@
 //! Requests about tasks.
-#![allow(
-    clippy::missing_errors_doc,
-    reason = "each conversion fails on an invalid time, and names its field"
-)]
+#![allow(clippy::missing_errors_doc, reason = "each conversion fails on an invalid time, and names its field")]
 
 use super::{Duration, InstantOrAge, Label, RequestScope, Time};
 use clap::{Args, ValueEnum};
@@ -77,11 +74,7 @@ pub struct Dequeue {
 impl Dequeue {
     /// Returns the message for a task.
     pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> v1::DequeueRequest {
-        v1::DequeueRequest {
-            request: None,
-            task: scope.parse_task_ref(task),
-            kill: self.kill,
-        }
+        v1::DequeueRequest { request: None, task: scope.parse_task_ref(task), kill: self.kill }
     }
 }
 

@@ -20,9 +20,7 @@ impl Time {
     /// It is no instant, or a local time without a zone. The error names `field`.
     pub fn unix_ms(&self, field: &str, scope: &RequestScope<'_>) -> Result<i64, Rejection> {
         let instant = crate::parse_instant(&self.0, scope.zone.as_ref());
-        Ok(instant
-            .map_err(|problem| Rejection::invalid(field, problem))?
-            .as_millis())
+        Ok(instant.map_err(|problem| Rejection::invalid(field, problem))?.as_millis())
     }
 
     /// The same for a field that may be absent.
@@ -98,9 +96,7 @@ impl FromStr for Duration {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
-        parse_duration(text)
-            .map(|ms| Self { ms })
-            .map_err(|error| error.to_string())
+        parse_duration(text).map(|ms| Self { ms }).map_err(|error| error.to_string())
     }
 }
 
@@ -126,10 +122,7 @@ pub struct Label {
 impl Label {
     /// Returns labels as a message has them.
     pub fn to_map(labels: &[Self]) -> BTreeMap<String, String> {
-        labels
-            .iter()
-            .map(|label| (label.key.clone(), label.value.clone()))
-            .collect()
+        labels.iter().map(|label| (label.key.clone(), label.value.clone())).collect()
     }
 }
 
@@ -138,10 +131,7 @@ impl FromStr for Label {
 
     fn from_str(text: &str) -> Result<Self, String> {
         match text.split_once('=') {
-            Some((key, value)) if !key.is_empty() => Ok(Self {
-                key: key.to_owned(),
-                value: value.to_owned(),
-            }),
+            Some((key, value)) if !key.is_empty() => Ok(Self { key: key.to_owned(), value: value.to_owned() }),
             _ => Err(format!("{text:?} is not KEY=VALUE, for example gpu=yes")),
         }
     }

@@ -145,10 +145,7 @@ pub struct ClusterKeyView {
 
 impl From<v1::TrustReply> for TrustView {
     fn from(reply: v1::TrustReply) -> Self {
-        let key = |key: v1::ClusterKeyInfo| ClusterKeyView {
-            epoch: key.epoch,
-            fingerprint: key.fingerprint,
-        };
+        let key = |key: v1::ClusterKeyInfo| ClusterKeyView { epoch: key.epoch, fingerprint: key.fingerprint };
         Self {
             keys: reply.keys.into_iter().map(key).collect(),
             waiting_for: reply.waiting_for.iter().map(u64::to_string).collect(),

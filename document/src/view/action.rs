@@ -17,9 +17,7 @@ pub fn format_action(action: &Action) -> String {
         Action::Kubernetes(kubernetes) => {
             let job: serde_json::Value = serde_json::from_slice(&kubernetes.job).unwrap_or_default();
             let image = &job["spec"]["template"]["spec"]["containers"][0]["image"];
-            format!("kubernetes {}", image.as_str().unwrap_or_default())
-                .trim_end()
-                .to_owned()
+            format!("kubernetes {}", image.as_str().unwrap_or_default()).trim_end().to_owned()
         }
         Action::Http(http) => format!("{} {}", http.method, mask_passwords(&http.url)),
         Action::Sample(sample) => {
@@ -51,9 +49,5 @@ fn format_command(words: &[String]) -> String {
 /// Quotes an argument as a shell would need it.
 pub fn shell_quote(arg: &str) -> String {
     let plain = |c: char| c.is_alphanumeric() || "-_./:=@%+,".contains(c);
-    if !arg.is_empty() && arg.chars().all(plain) {
-        arg.to_owned()
-    } else {
-        format!("'{}'", arg.replace('\'', "'\\''"))
-    }
+    if !arg.is_empty() && arg.chars().all(plain) { arg.to_owned() } else { format!("'{}'", arg.replace('\'', "'\\''")) }
 }

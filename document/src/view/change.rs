@@ -19,11 +19,7 @@ pub struct AppliedTaskView {
 
 impl AppliedTaskView {
     pub fn new(task: ChangedTaskView, result: &str) -> Self {
-        Self {
-            task,
-            result: result.to_owned(),
-            note: None,
-        }
+        Self { task, result: result.to_owned(), note: None }
     }
 
     /// Shows the reply to `Apply`.
@@ -37,19 +33,13 @@ impl AppliedTaskView {
         if task.id == 0 {
             task.state = None;
         }
-        let result = if is_planned {
-            format!("would be {result}")
-        } else {
-            result
-        };
+        let result = if is_planned { format!("would be {result}") } else { result };
         Self { task, result, note }
     }
 
     /// Returns the note that names the occurrences which the next run of a task needs.
     pub fn needs_note(task: &v1::Task) -> Option<String> {
-        task.next_needs
-            .as_ref()
-            .map(|needs| format!("its next run needs {needs}"))
+        task.next_needs.as_ref().map(|needs| format!("its next run needs {needs}"))
     }
 }
 

@@ -152,10 +152,8 @@ impl StatusView {
             replica: _,
         } = reply;
         let counted = |number: u64| (!counts_hidden).then_some(number);
-        let lateness = lateness.iter().map(|bucket| LatenessView {
-            late_ms_max: bucket.late_ms_max,
-            runs: bucket.runs,
-        });
+        let lateness =
+            lateness.iter().map(|bucket| LatenessView { late_ms_max: bucket.late_ms_max, runs: bucket.runs });
         Self {
             state: match confirmed {
                 true => strip_enum_prefix(state.as_str_name(), "SCHEDULER_STATE_"),
@@ -242,10 +240,7 @@ impl ClusterCheckView {
     pub fn new(reply: v1::CheckReply) -> Self {
         // An unknown severity comes from a newer node and counts as an error: a false alarm is better than a missed one.
         let harmless = |finding: &v1::Finding| {
-            matches!(
-                v1::Severity::try_from(finding.severity),
-                Ok(v1::Severity::Note | v1::Severity::Warning)
-            )
+            matches!(v1::Severity::try_from(finding.severity), Ok(v1::Severity::Note | v1::Severity::Warning))
         };
         Self {
             ok: reply.findings.iter().all(harmless),
@@ -280,17 +275,7 @@ pub struct SettingView {
 
 impl From<v1::Setting> for SettingView {
     fn from(setting: v1::Setting) -> Self {
-        let v1::Setting {
-            key,
-            value,
-            built_in,
-            set,
-        } = setting;
-        Self {
-            key,
-            value,
-            built_in,
-            set,
-        }
+        let v1::Setting { key, value, built_in, set } = setting;
+        Self { key, value, built_in, set }
     }
 }

@@ -28,13 +28,9 @@ pub struct LedgerView {
 pub(super) fn ledger_view(line: v1::LedgerLine) -> LedgerView {
     use v1::ledger_line::Fact;
     let (fact, first, last, count, reason) = match line.fact {
-        Some(Fact::Missed(missed)) => (
-            "missed",
-            Some(missed.first_unix_ms),
-            Some(missed.last_unix_ms),
-            missed.count,
-            missed.reason,
-        ),
+        Some(Fact::Missed(missed)) => {
+            ("missed", Some(missed.first_unix_ms), Some(missed.last_unix_ms), missed.count, missed.reason)
+        }
         Some(Fact::Skipped(skipped)) => {
             let at = Some(skipped.scheduled_at_unix_ms);
             ("skipped", at, at, 1, skipped.reason)
@@ -102,25 +98,14 @@ pub fn list_occurrences_newest_first(
     outcomes: &v1::ListOutcomesReply,
     before_unix_ms: Option<i64>,
 ) -> Vec<OccurrenceView> {
-    let mut list: Vec<_> = runs
-        .into_iter()
-        .map(|run| occurrence_from_run(RunView::new(run)))
-        .collect();
-    list.extend(
-        lines
-            .into_iter()
-            .map(|line| occurrence_from_ledger_line(ledger_view(line))),
-    );
+    let mut list: Vec<_> = runs.into_iter().map(|run| occurrence_from_run(RunView::new(run))).collect();
+    list.extend(lines.into_iter().map(|line| occurrence_from_ledger_line(ledger_view(line))));
     list.retain(|view| before_unix_ms.is_none_or(|before| view.scheduled_at < format_instant(before)));
     list.sort_by_key(|view| view.scheduled_at);
     let mut summaries = Vec::new();
     for (spans, is_range) in [(&outcomes.spans, false), (&outcomes.ranges, true)] {
         for span in spans {
-            summaries.extend(
-                unlisted_parts(span, is_range, &list)
-                    .into_iter()
-                    .map(occurrence_from_span),
-            );
+            summaries.extend(unlisted_parts(span, is_range, &list).into_iter().map(occurrence_from_span));
         }
     }
     list.extend(summaries);
@@ -140,15 +125,12 @@ pub fn list_occurrences_newest_first(
 /// Returns the parts of a span that no run or line shows. `listed` is ascending.
 fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceView]) -> Vec<Span> {
     let is_its_outcome = |outcome: &OccurrenceOutcome| to_wire::occurrence_outcome(*outcome) == span.outcome();
-    let mut rest = OccurrenceOutcome::ALL
-        .into_iter()
-        .find(is_its_outcome)
-        .map(|outcome| Span {
-            first: format_instant(span.first_unix_ms).0,
-            last: format_instant(span.last_unix_ms).0,
-            count: span.count,
-            outcome,
-        });
+    let mut rest = OccurrenceOutcome::ALL.into_iter().find(is_its_outcome).map(|outcome| Span {
+        first: format_instant(span.first_unix_ms).0,
+        last: format_instant(span.last_unix_ms).0,
+        count: span.count,
+        outcome,
+    });
     let mut parts = Vec::new();
     for view in listed {
         let (first, last) = (view.scheduled_at.0, view.last.unwrap_or(view.scheduled_at).0);
@@ -243,11 +225,7 @@ mod tests {
             ranges: vec![span(1, 5, 3, v1::Mark::Missed), span(60, 80, 3, v1::Mark::Missed)],
             is_cut: false,
         };
-        let run = v1::Run {
-            scheduled_at_unix_ms: 40,
-            state: v1::RunState::Running.into(),
-            ..v1::Run::default()
-        };
+        let run = v1::Run { scheduled_at_unix_ms: 40, state: v1::RunState::Running.into(), ..v1::Run::default() };
         let line = v1::LedgerLine {
             at_unix_ms: 90,
             fact: Some(v1::ledger_line::Fact::Missed(v1::LedgerMissed {
@@ -258,34 +236,18 @@ mod tests {
             })),
         };
         let list = list_occurrences_newest_first(vec![run], vec![line], &outcomes, None);
-        let shown: Vec<_> = list
-            .iter()
-            .map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact))
-            .collect();
-        let expected = [
-            (60, 3, "missed"),
-            (50, 1, "finished"),
-            (40, 1, "running"),
-            (10, 4, "finished"),
-            (1, 3, "missed"),
-        ];
+        let shown: Vec<_> = list.iter().map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact)).collect();
+        let expected =
+            [(60, 3, "missed"), (50, 1, "finished"), (40, 1, "running"), (10, 4, "finished"), (1, 3, "missed")];
         assert_eq!(shown, expected);
     }
 
     #[test]
     fn parent_has_run_unless_all_its_children_were_skipped() {
-        for (state, skipped, fact) in [
-            (v1::RunState::Finished, 1, "ran"),
-            (v1::RunState::Terminated, 2, "not_run"),
-        ] {
+        for (state, skipped, fact) in [(v1::RunState::Finished, 1, "ran"), (v1::RunState::Terminated, 2, "not_run")] {
             let parent = v1::Run {
                 state: state.into(),
-                children: Some(v1::Children {
-                    total: 2,
-                    finished: 2 - skipped,
-                    skipped,
-                    ..v1::Children::default()
-                }),
+                children: Some(v1::Children { total: 2, finished: 2 - skipped, skipped, ..v1::Children::default() }),
                 ..v1::Run::default()
             };
             assert_eq!(occurrence_from_run(RunView::new(parent)).fact, fact);

@@ -16,19 +16,13 @@ pub struct ChangedRunView {
 
 impl From<v1::RunReply> for ChangedRunView {
     fn from(reply: v1::RunReply) -> Self {
-        Self {
-            run: reply.run.map(format_run_id),
-            task: reply.task,
-        }
+        Self { run: reply.run.map(format_run_id), task: reply.task }
     }
 }
 
 impl From<v1::RunId> for ChangedRunView {
     fn from(run: v1::RunId) -> Self {
-        Self {
-            run: Some(format_run_id(run)),
-            task: run.task,
-        }
+        Self { run: Some(format_run_id(run)), task: run.task }
     }
 }
 
@@ -58,12 +52,7 @@ impl BackfillView {
             scheduled_at: format_instant(at),
         };
         Self {
-            runs: reply
-                .runs
-                .into_iter()
-                .zip(reply.scheduled_at_unix_ms)
-                .map(view)
-                .collect(),
+            runs: reply.runs.into_iter().zip(reply.scheduled_at_unix_ms).map(view).collect(),
             left_out: reply.left_out,
         }
     }
@@ -208,10 +197,7 @@ impl RunView {
         let is_alive = matches!(state, v1::RunState::Assigned | v1::RunState::Running);
         // The worker reports neither value while the attempt is in progress.
         let started = if is_alive {
-            attempts
-                .last()
-                .map(|attempt| attempt.assigned_at_unix_ms)
-                .or(started_at_unix_ms)
+            attempts.last().map(|attempt| attempt.assigned_at_unix_ms).or(started_at_unix_ms)
         } else {
             started_at_unix_ms
         };
@@ -230,9 +216,7 @@ impl RunView {
             scheduled_at: format_instant(scheduled_at_unix_ms),
             assigned_at: format_optional_instant(assigned_at_unix_ms),
             started_at: format_optional_instant(started),
-            time_zone: Some(zone)
-                .filter(|zone| !zone.is_empty())
-                .unwrap_or_else(|| "UTC".to_owned()),
+            time_zone: Some(zone).filter(|zone| !zone.is_empty()).unwrap_or_else(|| "UTC".to_owned()),
             ended_at: format_optional_instant(ended_at_unix_ms),
             ran_ms,
             late_ms,

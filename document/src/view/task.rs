@@ -45,10 +45,7 @@ fn serialize_state_or_empty<S: Serializer>(
     state: &Option<State<v1::TaskState>>,
     serializer: S,
 ) -> Result<S::Ok, S::Error> {
-    state
-        .map(|state| state.to_string())
-        .unwrap_or_default()
-        .serialize(serializer)
+    state.map(|state| state.to_string()).unwrap_or_default().serialize(serializer)
 }
 
 impl From<TaskView> for ChangedTaskView {
@@ -210,12 +207,7 @@ impl TaskView {
             time_zone: known.as_ref().and_then(TaskSpec::time_zone).unwrap_or("UTC").to_owned(),
             searched_again_at: again,
             schedule: known.as_ref().map(|spec| spec.schedule.to_string()).unwrap_or_default(),
-            action: wire
-                .action
-                .and_then(|action| action.kind)
-                .as_ref()
-                .map(format_action)
-                .unwrap_or_default(),
+            action: wire.action.and_then(|action| action.kind).as_ref().map(format_action).unwrap_or_default(),
             generation,
             periodic,
             created_at: format_instant(created_at_unix_ms),

@@ -25,9 +25,7 @@ impl From<v1::TimelineTask> for UpcomingView {
             id: task.id,
             name: task.name,
             namespace: task.namespace,
-            time_zone: Some(task.zone)
-                .filter(|zone| !zone.is_empty())
-                .unwrap_or_else(|| "UTC".to_owned()),
+            time_zone: Some(task.zone).filter(|zone| !zone.is_empty()).unwrap_or_else(|| "UTC".to_owned()),
             times: task.ahead_unix_ms.into_iter().map(format_instant).collect(),
             more: task.more_ahead,
         }
@@ -47,12 +45,7 @@ pub struct ConcurrencyGroupView {
 
 impl From<v1::Group> for ConcurrencyGroupView {
     fn from(group: v1::Group) -> Self {
-        Self {
-            namespace: group.namespace,
-            name: group.name,
-            taken: group.taken,
-            blocked: group.blocked,
-        }
+        Self { namespace: group.namespace, name: group.name, taken: group.taken, blocked: group.blocked }
     }
 }
 
@@ -91,10 +84,6 @@ impl From<v1::Minute> for MinuteTotalsView {
 
 impl From<v1::ExpectedMinute> for MinuteTotalsView {
     fn from(minute: v1::ExpectedMinute) -> Self {
-        Self {
-            at: format_instant(minute.begins_unix_ms),
-            expected: minute.starts,
-            ..Self::default()
-        }
+        Self { at: format_instant(minute.begins_unix_ms), expected: minute.starts, ..Self::default() }
     }
 }

@@ -49,10 +49,7 @@ fn submit(name: &str, schedule: Schedule, delivery: &str) -> Command {
 }
 
 fn every_second() -> Schedule {
-    Schedule::Every {
-        every_ms: 1_000,
-        anchor: timestamp(0),
-    }
+    Schedule::Every { every_ms: 1_000, anchor: timestamp(0) }
 }
 
 fn result(verdict: Verdict) -> Box<RunResult> {
@@ -103,11 +100,7 @@ fn fire(task: u64, at: i64) -> Command {
             cursor: timestamp(at),
             runs: vec![timestamp(at)],
             missed: None,
-            next: if task == 1 {
-                NextRun::At(timestamp(at + 1_000))
-            } else {
-                NextRun::Never
-            },
+            next: if task == 1 { NextRun::At(timestamp(at + 1_000)) } else { NextRun::Never },
             closed: None,
             calendars: 0,
         }],
@@ -115,28 +108,18 @@ fn fire(task: u64, at: i64) -> Command {
 }
 
 fn assign(task: u64) -> Command {
-    Command::Assign {
-        items: vec![AssignItem::new(run(task), SESSION)],
-    }
+    Command::Assign { items: vec![AssignItem::new(run(task), SESSION)] }
 }
 
 /// Returns one command of each kind for that state.
 pub(crate) fn one_of_each_kind() -> Vec<Command> {
     let (a, d) = (TaskRef::Id(TaskId(1)), TaskRef::Id(TaskId(4)));
     let (spec, policy) = task("a", every_second(), "at-most-once");
-    let range = MissedRange {
-        first: timestamp(NOW),
-        last: timestamp(NOW + 5_000),
-        count: 6,
-        reason: "late".into(),
-    };
+    let range = MissedRange { first: timestamp(NOW), last: timestamp(NOW + 5_000), count: 6, reason: "late".into() };
     let mut all = setup_commands();
     all.extend([
         fire(1, NOW + 1_000),
-        Command::Dequeue {
-            task: a.clone(),
-            kill: true,
-        },
+        Command::Dequeue { task: a.clone(), kill: true },
         Command::Move {
             task: d.clone(),
             generation: 1,
@@ -144,27 +127,13 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             next: NextRun::At(timestamp(NOW * 3)),
             due: None,
         },
-        Command::Trigger {
-            task: TaskRef::Id(TaskId(3)),
-            params: vec![("K".into(), "v".into())],
-        },
+        Command::Trigger { task: TaskRef::Id(TaskId(3)), params: vec![("K".into(), "v".into())] },
         Command::Retry { run: run(1) },
         Command::Cancel { run: run(2) },
-        Command::CancelAll {
-            task: a.clone(),
-            only_backfills: false,
-        },
-        Command::Expand {
-            run: RunId::new(TaskId(1), 1),
-            generation: 1,
-            workers: ["w".into()].into(),
-        },
+        Command::CancelAll { task: a.clone(), only_backfills: false },
+        Command::Expand { run: RunId::new(TaskId(1), 1), generation: 1, workers: ["w".into()].into() },
         Command::ForgetWorker { worker: "w".into() },
-        Command::Pause {
-            task: a.clone(),
-            until: Some(timestamp(NOW * 9)),
-            note: "n".into(),
-        },
+        Command::Pause { task: a.clone(), until: Some(timestamp(NOW * 9)), note: "n".into() },
         Command::Resume {
             task: a.clone(),
             generation: 1,
@@ -174,57 +143,18 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::ClearSpool { upto: 9 },
         Command::Shutdown { message: "m".into() },
         Command::Start,
-        Command::Drain {
-            items: vec![SpoolReleaseItem {
-                seq: 1,
-                generation: 2,
-                next: NextRun::Never,
-            }],
-        },
+        Command::Drain { items: vec![SpoolReleaseItem { seq: 1, generation: 2, next: NextRun::Never }] },
         Command::Due { runs: vec![run(1)] },
-        Command::Grant {
-            run: run(2),
-            token: token(9),
-            session: SESSION,
-            position: None,
-        },
-        Command::Nack {
-            run: run(2),
-            token: token(9),
-            session: SESSION,
-            reason: "r".into(),
-        },
-        Command::NotStarted {
-            run: run(2),
-            token: token(9),
-            session: SESSION,
-            position: None,
-            reason: "r".into(),
-        },
-        Command::Resolve {
-            run: run(1),
-            resolution: LostRunOutcome::Retry,
-        },
+        Command::Grant { run: run(2), token: token(9), session: SESSION, position: None },
+        Command::Nack { run: run(2), token: token(9), session: SESSION, reason: "r".into() },
+        Command::NotStarted { run: run(2), token: token(9), session: SESSION, position: None, reason: "r".into() },
+        Command::Resolve { run: run(1), resolution: LostRunOutcome::Retry },
         Command::ResetClock { to: timestamp(NOW - 1) },
-        Command::SetZoneData {
-            version: "2026f".into(),
-        },
-        Command::SessionExpire {
-            session: SESSION,
-            bound: token(2),
-            silent_ms: 11_000,
-        },
-        Command::SessionClose {
-            session: SESSION,
-            bound: token(2),
-            kept: Default::default(),
-        },
+        Command::SetZoneData { version: "2026f".into() },
+        Command::SessionExpire { session: SESSION, bound: token(2), silent_ms: 11_000 },
+        Command::SessionClose { session: SESSION, bound: token(2), kept: Default::default() },
         Command::AssignSubmitted { session: SESSION },
-        Command::Retain {
-            expired: vec![TaskId(1)],
-            oldest: vec![TaskId(2)],
-            requests_until: timestamp(NOW),
-        },
+        Command::Retain { expired: vec![TaskId(1)], oldest: vec![TaskId(2)], requests_until: timestamp(NOW) },
         Command::Backfill {
             task: a.clone(),
             generation: 1,
@@ -240,15 +170,8 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
             next: Some(NextRun::At(timestamp(NOW * 2))),
             due: None,
         },
-        Command::Configure {
-            set: Box::default(),
-            unset: Vec::new(),
-        },
-        Command::SearchedAgain {
-            task: TaskId(1),
-            generation: 1,
-            next: NextRun::At(timestamp(NOW * 2)),
-        },
+        Command::Configure { set: Box::default(), unset: Vec::new() },
+        Command::SearchedAgain { task: TaskId(1), generation: 1, next: NextRun::At(timestamp(NOW * 2)) },
         Command::SetCalendar {
             namespace: "default".into(),
             name: "c".into(),
@@ -256,36 +179,19 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
                 "d".into(),
                 "UTC".into(),
                 vec![1],
-                vec![Interval {
-                    from: timestamp(1),
-                    to: timestamp(2),
-                }],
+                vec![Interval { from: timestamp(1), to: timestamp(2) }],
             )),
             generation: Some(0),
         },
-        Command::DeleteCalendar {
-            namespace: "default".into(),
-            name: "c".into(),
-            generation: None,
-        },
-        Command::DeleteHistory {
-            task: a,
-            runs: vec![1],
-            lines_before: Some(timestamp(NOW)),
-        },
+        Command::DeleteCalendar { namespace: "default".into(), name: "c".into(), generation: None },
+        Command::DeleteHistory { task: a, runs: vec![1], lines_before: Some(timestamp(NOW)) },
     ]);
     let verdicts = [
         Verdict::Success,
         Verdict::Failure { reason: "r".into() },
-        Verdict::Snooze {
-            delay_ms: 1_000,
-            reason: "r".into(),
-        },
+        Verdict::Snooze { delay_ms: 1_000, reason: "r".into() },
         Verdict::Cancelled,
-        Verdict::Abandoned {
-            reason: "r".into(),
-            stopping: true,
-        },
+        Verdict::Abandoned { reason: "r".into(), stopping: true },
         Verdict::Lost { reason: "r".into() },
     ];
     all.extend(verdicts.map(|verdict| Command::Complete {
@@ -300,11 +206,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
 
 /// Returns an entry with one command.
 pub(crate) fn entry(command: Command) -> Entry {
-    Entry {
-        term: TERM,
-        now: timestamp(NOW),
-        items: vec![CommandWithOrigin::from_leader(command)],
-    }
+    Entry { term: TERM, now: timestamp(NOW), items: vec![CommandWithOrigin::from_leader(command)] }
 }
 
 /// Returns the state to which the commands apply.

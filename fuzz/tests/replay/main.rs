@@ -59,10 +59,7 @@ fn exercise_schedule(schedule: &Schedule, zones: &BundledZones) -> String {
                     at = next;
                 }
                 NextOccurrence::GaveUp { searched_until } => {
-                    assert!(
-                        searched_until >= at,
-                        "{schedule}: searched until {searched_until} from {at}"
-                    );
+                    assert!(searched_until >= at, "{schedule}: searched until {searched_until} from {at}");
                     words.push_str(", gave up");
                     break;
                 }
@@ -95,14 +92,7 @@ fn parse_rrule_schedule(text: &str) -> Schedule {
             _ => rules.push(line.to_owned()),
         }
     }
-    Schedule::Rrule {
-        rules,
-        dtstart,
-        rdates,
-        exdates,
-        zone,
-        dst,
-    }
+    Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst }
 }
 
 #[test]
@@ -186,30 +176,21 @@ fn fuzz_cron() {
         let text = String::from_utf8_lossy(input);
         let (expr, zone) = text.split_once("\nZONE ").unwrap_or((&text, "UTC"));
         let (zone, dst) = zone.split_once(' ').unwrap_or((zone, "shift"));
-        let schedule = Schedule::Cron {
-            expr: expr.to_owned(),
-            zone: zone.to_owned(),
-            dst: dst.parse().unwrap_or_default(),
-        };
+        let schedule =
+            Schedule::Cron { expr: expr.to_owned(), zone: zone.to_owned(), dst: dst.parse().unwrap_or_default() };
         exercise_schedule(&schedule, &zones)
     });
 }
 
 #[test]
 fn fuzz_duration() {
-    let words = [
-        "ms", "s", "m", "h", "d", "w", " ", ".", "-", "+", "P", "T", "PT", "S", "∞", "sec",
-    ];
+    let words = ["ms", "s", "m", "h", "d", "w", " ", ".", "-", "+", "P", "T", "PT", "S", "∞", "sec"];
     sched_fuzz::run("duration", &[], &words, |input| {
         let text = String::from_utf8_lossy(input);
         match parse_duration(&text) {
             Ok(ms) => {
                 let written = format_duration(ms);
-                assert_eq!(
-                    parse_duration(&written),
-                    Ok(ms),
-                    "{text:?} is {ms} ms, written {written:?}"
-                );
+                assert_eq!(parse_duration(&written), Ok(ms), "{text:?} is {ms} ms, written {written:?}");
                 "read".to_owned()
             }
             Err(error) => error.to_string(),
@@ -219,25 +200,10 @@ fn fuzz_duration() {
 
 #[test]
 fn fuzz_instant() {
-    let words = [
-        "T",
-        "Z",
-        "+",
-        "-",
-        ":",
-        ".",
-        "2027-01-01",
-        "T00:00:00",
-        "+23:59",
-        "24:00",
-        "60",
-        " ",
-    ];
+    let words = ["T", "Z", "+", "-", ":", ".", "2027-01-01", "T00:00:00", "+23:59", "24:00", "60", " "];
     sched_fuzz::run("instant", &[], &words, |input| {
         let text = String::from_utf8_lossy(input);
-        let run = text
-            .parse::<RunId>()
-            .map(|run| assert_eq!(run.to_string().parse(), Ok(run)));
+        let run = text.parse::<RunId>().map(|run| assert_eq!(run.to_string().parse(), Ok(run)));
         match text.parse::<Timestamp>() {
             Ok(at) => {
                 assert_eq!(at.to_string().parse::<Timestamp>(), Ok(at), "{text:?}");
@@ -282,22 +248,11 @@ fn check_record_round_trip<T: Serialize + DeserializeOwned + PartialEq + Debug>(
 
 #[test]
 fn fuzz_record() {
-    let kinds = [
-        "Task",
-        "TaskStatus",
-        "Run",
-        "SpoolOp",
-        "Session",
-        "Reply",
-        "Meta",
-        "LedgerLine",
-        "GroupCapacity",
-        "Calendar",
-    ];
+    let kinds =
+        ["Task", "TaskStatus", "Run", "SpoolOp", "Session", "Reply", "Meta", "LedgerLine", "GroupCapacity", "Calendar"];
     let numbered = kinds.iter().enumerate();
-    let seeds: Vec<Vec<u8>> = numbered
-        .map(|(number, kind)| [&[number as u8][..], &read_golden_body(kind)].concat())
-        .collect();
+    let seeds: Vec<Vec<u8>> =
+        numbered.map(|(number, kind)| [&[number as u8][..], &read_golden_body(kind)].concat()).collect();
     sched_fuzz::run("record", &seeds, &[], |input| {
         let Some((number, body)) = input.split_first() else {
             return String::new();
@@ -335,16 +290,10 @@ fn fuzz_command() {
             Err(error) => return error.to_string(),
         };
         // Any entry must be applied or rejected, because a fault would stop every node.
-        let position = LogPosition {
-            index: 700,
-            term: entry.term,
-        };
+        let position = LogPosition { index: 700, term: entry.term };
         let mut staged = StagedView::new(&before);
         let outcomes = apply_entry(&mut staged, position, &entry).unwrap_or_else(|fault| panic!("{entry:?}: {fault}"));
-        let words: Vec<String> = outcomes
-            .iter()
-            .map(|outcome| describe(outcome.reply.as_ref(), "done"))
-            .collect();
+        let words: Vec<String> = outcomes.iter().map(|outcome| describe(outcome.reply.as_ref(), "done")).collect();
         words.join(", ")
     });
 }
@@ -363,10 +312,7 @@ fn fuzz_wire() {
                 format!("{key} {}", describe(from_wire::task_ref(wire.task), "task"))
             }),
             2 => v1::TriggerRequest::decode(body).map(|wire| {
-                describe(
-                    validate::validate_trigger_params(&from_wire::trigger_params(wire.params)),
-                    "params",
-                )
+                describe(validate::validate_trigger_params(&from_wire::trigger_params(wire.params)), "params")
             }),
             3 => v1::CancelRequest::decode(body).map(|wire| describe(from_wire::run_id(wire.run), "run")),
             4 => worker::FromWorker::decode(body).map(|_| "worker".to_owned()),
@@ -399,15 +345,8 @@ fn wire_seeds() -> Vec<Vec<u8>> {
     };
     let schedules = [
         v1::schedule::Form::Now(v1::NowSchedule {}),
-        v1::schedule::Form::Every(v1::EverySchedule {
-            every_ms: 1_000,
-            anchor_unix_ms: Some(5),
-        }),
-        v1::schedule::Form::Cron(v1::CronSchedule {
-            expr: "0 3 * * *".into(),
-            zone: "Europe/Berlin".into(),
-            dst: 2,
-        }),
+        v1::schedule::Form::Every(v1::EverySchedule { every_ms: 1_000, anchor_unix_ms: Some(5) }),
+        v1::schedule::Form::Cron(v1::CronSchedule { expr: "0 3 * * *".into(), zone: "Europe/Berlin".into(), dst: 2 }),
         v1::schedule::Form::Rrule(v1::RruleSchedule {
             rules: vec!["FREQ=DAILY".into()],
             dtstart_unix_ms: Some(1_800_000_000_000),

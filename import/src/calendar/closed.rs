@@ -45,10 +45,7 @@ impl Events {
         }
         let mut intervals = self.intervals.clone();
         let edges = bounds(&edges)?;
-        intervals.extend(edges.chunks_exact(2).map(|pair| Interval {
-            from: pair[0].0,
-            to: pair[1].1,
-        }));
+        intervals.extend(edges.chunks_exact(2).map(|pair| Interval { from: pair[0].0, to: pair[1].1 }));
         let mut whole = Vec::with_capacity(days.len());
         for (day, (from, to)) in days.iter().zip(bounds(&days)?) {
             if open.iter().any(|open| open.from < to && from < open.to) {
@@ -61,17 +58,11 @@ impl Events {
             EventEffect::Close => subtract_intervals(&merge_intervals(intervals), &merge_intervals(open.to_vec())),
             EventEffect::Open => {
                 intervals.extend_from_slice(open);
-                let all = Interval {
-                    from: self.from,
-                    to: self.until,
-                };
+                let all = Interval { from: self.from, to: self.until };
                 subtract_intervals(&[all], &merge_intervals(intervals))
             }
         };
-        let closed = closed
-            .into_iter()
-            .map(|interval| self.clamp_interval(interval))
-            .collect();
+        let closed = closed.into_iter().map(|interval| self.clamp_interval(interval)).collect();
         let calendar = CalendarSpec::new(String::new(), self.zone.clone(), whole, closed);
         match calendar.entry_count() {
             entries if entries > CALENDAR_ENTRIES_MAX => Err(self.too_many_entries_message(entries)),
@@ -83,11 +74,7 @@ impl Events {
     fn day_ranges(&self) -> Vec<(i32, i32)> {
         // The day before that of the instant in UTC may not be over in the calendar's zone.
         let earliest = epoch_day(self.from.plus_millis(-DAY_MS));
-        let mut days: Vec<(i32, i32)> = self
-            .days
-            .iter()
-            .map(|(first, end)| (*first.max(&earliest), *end))
-            .collect();
+        let mut days: Vec<(i32, i32)> = self.days.iter().map(|(first, end)| (*first.max(&earliest), *end)).collect();
         days.sort_unstable();
         let mut runs: Vec<(i32, i32)> = Vec::new();
         for (first, end) in days.into_iter().filter(|(first, end)| first < end) {
@@ -143,18 +130,12 @@ mod tests {
 
     #[test]
     fn open_times_are_cut_out_of_closed_ones() {
-        let interval = |(from, to): (i64, i64)| Interval {
-            from: Timestamp::from_millis(from),
-            to: Timestamp::from_millis(to),
-        };
+        let interval =
+            |(from, to): (i64, i64)| Interval { from: Timestamp::from_millis(from), to: Timestamp::from_millis(to) };
         let intervals = |pairs: &[(i64, i64)]| -> Vec<Interval> { pairs.iter().copied().map(interval).collect() };
         for (closed, open, expected) in [
             (&[(10, 20), (30, 40)][..], &[][..], &[(10, 20), (30, 40)][..]),
-            (
-                &[(10, 20), (30, 40)],
-                &[(0, 12), (15, 16), (18, 35)],
-                &[(12, 15), (16, 18), (35, 40)],
-            ),
+            (&[(10, 20), (30, 40)], &[(0, 12), (15, 16), (18, 35)], &[(12, 15), (16, 18), (35, 40)]),
             (&[(10, 20)], &[(10, 20)], &[]),
             (&[(10, 20)], &[(0, 5), (20, 30)], &[(10, 20)]),
             (&[(10, 20)], &[(0, 99)], &[]),

@@ -137,10 +137,7 @@ impl File {
             let begins = |line: &Line| line.name == "BEGIN" && line.value.eq_ignore_ascii_case("VCALENDAR");
             if !is_calendar && !line.as_ref().is_some_and(begins) {
                 let found = truncate_for_message(&decode_line(&bytes));
-                return Err(Problem::new(
-                    number,
-                    format!("expected BEGIN:VCALENDAR, found {found:?}"),
-                ));
+                return Err(Problem::new(number, format!("expected BEGIN:VCALENDAR, found {found:?}")));
             }
             is_calendar = true;
             let Some(line) = line else {
@@ -206,16 +203,10 @@ impl File {
             "VEVENT" => {
                 // One without an end.
                 self.end_component(name, false, options);
-                self.event = Some(Event {
-                    line,
-                    ..Event::default()
-                });
+                self.event = Some(Event { line, ..Event::default() });
             }
             "VTIMEZONE" => {
-                let definition = ZoneDefinition {
-                    line,
-                    ..ZoneDefinition::default()
-                };
+                let definition = ZoneDefinition { line, ..ZoneDefinition::default() };
                 self.definition = (String::new(), definition);
             }
             "STANDARD" | "DAYLIGHT" => self.observance = Observance::default(),
@@ -257,7 +248,6 @@ impl File {
             let sequence = newest.entry(event.identity()).or_insert(event.sequence);
             *sequence = event.sequence.max(*sequence);
         }
-        self.events
-            .retain(|event| event.uid.is_empty() || newest.get(&event.identity()) == Some(&event.sequence));
+        self.events.retain(|event| event.uid.is_empty() || newest.get(&event.identity()) == Some(&event.sequence));
     }
 }

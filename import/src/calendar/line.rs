@@ -6,16 +6,8 @@ use std::borrow::Cow;
 use std::fmt;
 
 /// Properties that contain times.
-const TIME_PROPERTIES: [&str; 8] = [
-    "DTEND",
-    "DTSTART",
-    "DURATION",
-    "EXDATE",
-    "EXRULE",
-    "RDATE",
-    "RECURRENCE-ID",
-    "RRULE",
-];
+const TIME_PROPERTIES: [&str; 8] =
+    ["DTEND", "DTSTART", "DURATION", "EXDATE", "EXRULE", "RDATE", "RECURRENCE-ID", "RRULE"];
 /// Parameters of one line; real ones have up to ten. Each item of a list checks all of them: without a limit, one line could take hours.
 const PARAMETERS_MAX: usize = 32;
 /// Longest date or time, with spaces around it. It is read again for each event that it is compared with, so no longer text is searched.
@@ -30,10 +22,7 @@ pub(super) struct Problem {
 
 impl Problem {
     pub(super) fn new(line: usize, what: impl Into<String>) -> Self {
-        Self {
-            line,
-            what: what.into(),
-        }
+        Self { line, what: what.into() }
     }
 }
 
@@ -105,12 +94,7 @@ impl Line {
             last.push_str(more);
             value = time;
         }
-        Some(Self {
-            number,
-            name,
-            parameters,
-            value: value.trim().to_owned(),
-        })
+        Some(Self { number, name, parameters, value: value.trim().to_owned() })
     }
 
     /// Returns a problem in this line.
@@ -120,10 +104,7 @@ impl Line {
 
     /// Returns the value of a parameter.
     pub(super) fn parameter(&self, name: &str) -> Option<&str> {
-        self.parameters
-            .iter()
-            .find(|(other, _)| other == name)
-            .map(|(_, value)| value.as_str())
+        self.parameters.iter().find(|(other, _)| other == name).map(|(_, value)| value.as_str())
     }
 
     /// Returns the items of a list.
@@ -162,37 +143,24 @@ impl Line {
             Some(plain) => (plain, true),
             None => (text.trim(), false),
         };
-        let (day, clock) = plain
-            .split_once('T')
-            .map_or((plain, None), |(day, clock)| (day, Some(clock)));
+        let (day, clock) = plain.split_once('T').map_or((plain, None), |(day, clock)| (day, Some(clock)));
         let day = parse_date(day).ok_or_else(bad)?;
-        let is_day = self
-            .parameter("VALUE")
-            .is_some_and(|kind| kind.eq_ignore_ascii_case("DATE"));
+        let is_day = self.parameter("VALUE").is_some_and(|kind| kind.eq_ignore_ascii_case("DATE"));
         Ok(match clock {
             Some(clock) if !is_day => DateOrTime {
                 local: day.to_datetime(parse_time(clock).ok_or_else(bad)?),
-                form: if is_utc {
-                    DateOrTimeKind::Utc
-                } else {
-                    DateOrTimeKind::Local
-                },
+                form: if is_utc { DateOrTimeKind::Utc } else { DateOrTimeKind::Local },
             },
-            _ => DateOrTime {
-                local: day.to_datetime(Time::midnight()),
-                form: DateOrTimeKind::Day,
-            },
+            _ => DateOrTime { local: day.to_datetime(Time::midnight()), form: DateOrTimeKind::Day },
         })
     }
 }
 
 /// Whether a line that could not be split is a property with a time.
 pub(super) fn is_time_property(bytes: &[u8]) -> bool {
-    TIME_PROPERTIES.iter().any(|name| {
-        bytes
-            .get(..name.len())
-            .is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes()))
-    })
+    TIME_PROPERTIES
+        .iter()
+        .any(|name| bytes.get(..name.len()).is_some_and(|start| start.eq_ignore_ascii_case(name.as_bytes())))
 }
 
 /// Returns the unfolded lines of a file with their numbers, without empty ones.

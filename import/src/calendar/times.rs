@@ -75,11 +75,7 @@ struct Rule {
 
 impl Rule {
     fn read(line: &Line, instant: &InstantParser<'_>) -> Result<Self, Failure> {
-        let mut rule = Self {
-            text: String::new(),
-            count: None,
-            until: Timestamp::MAX,
-        };
+        let mut rule = Self { text: String::new(), count: None, until: Timestamp::MAX };
         for part in line.value.split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             match name.trim().to_ascii_uppercase().as_str() {
@@ -189,15 +185,10 @@ impl StepBudget {
         let recurrence = match Recurrence::compile(&schedule, "", &FixedZoneLookup(series.clock.clone())) {
             Ok(recurrence) => recurrence,
             Err(error) => {
-                if matches!(
-                    error,
-                    ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }
-                ) {
+                if matches!(error, ScheduleError::Impossible { .. } | ScheduleError::TooCostly { .. }) {
                     self.spend(line, FAILED_SEARCH_STEPS)?;
                 }
-                return Err(line
-                    .problem_at_line(error.to_string().trim_start_matches("rrule: "))
-                    .into());
+                return Err(line.problem_at_line(error.to_string().trim_start_matches("rrule: ")).into());
             }
         };
         let calendars = Calendars::default();

@@ -106,10 +106,7 @@ impl ZoneResolver<'_> {
     fn look_up(&self, name: &str) -> Result<Option<Zone>, Failure> {
         // Some programs put their own name before that of the zone: "/mozilla.org/20070129_1/Asia/Tokyo".
         let suffixes = name.match_indices('/').map(|(at, _)| &name[at + 1..]);
-        if let Some(zone) = std::iter::once(name)
-            .chain(suffixes)
-            .find_map(|name| self.find_standard_zone(name))
-        {
+        if let Some(zone) = std::iter::once(name).chain(suffixes).find_map(|name| self.find_standard_zone(name)) {
             return Ok(Some(zone));
         }
         let Some(definition) = self.definitions.get(name) else {
@@ -158,11 +155,7 @@ impl ZoneDefinition {
                 };
                 local_to_instant(moment.local, &zone).ok_or_else(|| incomplete().into())
             };
-            let series = Series {
-                first: read(start, &start.value)?,
-                clock: clock.clone(),
-                is_day: false,
-            };
+            let series = Series { first: read(start, &start.value)?, clock: clock.clone(), is_day: false };
             let expanded = (EXPANSION_START, until.plus_millis(EXPANSION_MARGIN_MS));
             let times = work.expand_series(&series, (&observance.rules, &observance.dates), &read, expanded)?;
             changes.extend(times.into_iter().map(|at| OffsetChange {
@@ -195,18 +188,12 @@ fn parse_offset(line: &Line) -> Result<Offset, Problem> {
         if !matches!(digits.len(), 4 | 6) || !digits.bytes().all(|b| b.is_ascii_digit()) {
             return None;
         }
-        let number = |from: usize| {
-            digits
-                .get(from..from + 2)
-                .map_or(Some(0), |part| part.parse::<i32>().ok())
-        };
+        let number = |from: usize| digits.get(from..from + 2).map_or(Some(0), |part| part.parse::<i32>().ok());
         Offset::from_seconds(sign * (number(0)? * 3600 + number(2)? * 60 + number(4)?)).ok()
     };
     read().ok_or_else(|| {
         let text = truncate_for_message(&line.value);
-        line.problem_at_line(format!(
-            "{text:?} is not an offset from UTC; expected for example +0100"
-        ))
+        line.problem_at_line(format!("{text:?} is not an offset from UTC; expected for example +0100"))
     })
 }
 
@@ -262,21 +249,12 @@ mod tests {
     #[test]
     fn a_zone_is_built_from_its_changes() {
         let hours = |hours: i32| Offset::from_seconds(hours * 3600).expect("an offset");
-        let change = |second, before, after| OffsetChange {
-            second,
-            before: hours(before),
-            after: hours(after),
-        };
+        let change = |second, before, after| OffsetChange { second, before: hours(before), after: hours(after) };
         // 2027-03-28 and 2027-10-31, each at 01:00 in UTC.
         let zone = zone_from_changes(&[change(1_806_195_600, 1, 2), change(1_824_944_400, 2, 1)]).expect("a zone");
-        for (second, expected) in [
-            (0, 1),
-            (1_806_195_599, 1),
-            (1_806_195_600, 2),
-            (1_824_944_399, 2),
-            (1_824_944_400, 1),
-            (9_000_000_000, 1),
-        ] {
+        for (second, expected) in
+            [(0, 1), (1_806_195_599, 1), (1_806_195_600, 2), (1_824_944_399, 2), (1_824_944_400, 1), (9_000_000_000, 1)]
+        {
             let at = jiff::Timestamp::from_second(second).expect("an instant");
             assert_eq!(zone.to_offset(at), hours(expected), "{second}");
         }

@@ -27,12 +27,7 @@ pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<J
             Some((name, value)) if !name.trim().contains(char::is_whitespace) => {
                 variables.insert(name.trim().to_owned(), value.to_owned());
             }
-            _ => jobs.push(convert_line(
-                format!("{}:{}", file.path, index + 1),
-                (&line, user),
-                &variables,
-                context,
-            )),
+            _ => jobs.push(convert_line(format!("{}:{}", file.path, index + 1), (&line, user), &variables, context)),
         }
     }
     jobs
@@ -58,15 +53,9 @@ fn convert_line(source: String, (line, user): (&str, &str), variables: &Variable
     };
     let hours = variables.get("START_HOURS_RANGE");
     let first_hour = hours.and_then(|hours| hours.split('-').next()?.trim().parse::<u8>().ok());
-    draft
-        .left_out
-        .extend(hours.map(|hours| format!("the end of START_HOURS_RANGE={hours}")));
-    let others = ["NO_MAIL_OUTPUT", "PREFERRED_HOUR"]
-        .into_iter()
-        .filter(|name| variables.contains_key(*name));
-    draft
-        .left_out
-        .extend(others.map(|name| format!("the effect of {name}")));
+    draft.left_out.extend(hours.map(|hours| format!("the end of START_HOURS_RANGE={hours}")));
+    let others = ["NO_MAIL_OUTPUT", "PREFERRED_HOUR"].into_iter().filter(|name| variables.contains_key(*name));
+    draft.left_out.extend(others.map(|name| format!("the effect of {name}")));
     let minute = first_hour.map_or(FIRST_START_MINUTE, |hour| u32::from(hour) * 60) + u32::from(delay);
     let what = "anacron counts its period from the last run, and may wait for mains power or for its other jobs; here it starts at fixed \
                 times. Do not also import the timer or cron job that starts anacron";
@@ -95,9 +84,5 @@ fn translate_period(period: &str, minute: u32, context: &Context<'_>) -> Result<
             return Expression::new(vec![non_cron_translation(schedule)], context);
         }
     };
-    crate::translate_expression(
-        Dialect::Debian,
-        &format!("{} {} {days}", minute % 60, minute / 60),
-        context,
-    )
+    crate::translate_expression(Dialect::Debian, &format!("{} {} {days}", minute % 60, minute / 60), context)
 }

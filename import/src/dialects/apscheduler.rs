@@ -73,8 +73,7 @@ impl LocalTime {
     }
 
     fn days_in_month(&self) -> i64 {
-        self.to_datetime()
-            .map_or(31, |local| local.date().days_in_month().into())
+        self.to_datetime().map_or(31, |local| local.date().days_in_month().into())
     }
 
     /// Returns the first time with another value of a part.
@@ -87,20 +86,14 @@ impl LocalTime {
     /// Returns the beginning of the next value of a part, and the part that it belongs to: after December, the year.
     fn increment_part(self, part: usize) -> (Self, usize) {
         let most = [i64::MAX, 12, self.days_in_month(), 23, 59, 59];
-        let part = (0..=part)
-            .rev()
-            .find(|part| self.parts[*part] < most[*part])
-            .unwrap_or(0);
+        let part = (0..=part).rev().find(|part| self.parts[*part] < most[*part]).unwrap_or(0);
         (self.with_part(part, self.parts[part] + 1), part)
     }
 
     /// Adds the difference between this local time and another one.
     fn advance_to(&self, zone: &TimeZone, to: &LocalTime) -> Option<LocalTime> {
         let utc = |reading: &LocalTime| Some(Offset::UTC.to_timestamp(reading.to_datetime()?).ok()?.as_second());
-        Some(LocalTime::from_instant(
-            zone,
-            self.to_instant(zone)? + utc(to)? - utc(self)?,
-        ))
+        Some(LocalTime::from_instant(zone, self.to_instant(zone)? + utc(to)? - utc(self)?))
     }
 }
 
@@ -130,11 +123,7 @@ impl Trigger {
             }
             let (next, reached) = at.increment_part(if look == WEEKDAY_POSITION { part } else { part - 1 });
             at = at.advance_to(zone, &next)?;
-            look = if reached < WEEKDAY_POSITION {
-                reached
-            } else {
-                reached + 1
-            };
+            look = if reached < WEEKDAY_POSITION { reached } else { reached + 1 };
         }
         None
     }

@@ -22,15 +22,10 @@ struct LibraryRules {
     large_steps: bool,
 }
 
-const SYNTAX_ALLOWING_STEP_WITHOUT_END: SyntaxRules = SyntaxRules {
-    open: "*?",
-    start: StepWithoutEndRule::ToEnd,
-    reversed: ReversedRange::Refused,
-};
-const SYNTAX_REFUSING_STEP_WITHOUT_END: SyntaxRules = SyntaxRules {
-    start: StepWithoutEndRule::Refused,
-    ..SYNTAX_ALLOWING_STEP_WITHOUT_END
-};
+const SYNTAX_ALLOWING_STEP_WITHOUT_END: SyntaxRules =
+    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
+const SYNTAX_REFUSING_STEP_WITHOUT_END: SyntaxRules =
+    SyntaxRules { start: StepWithoutEndRule::Refused, ..SYNTAX_ALLOWING_STEP_WITHOUT_END };
 
 impl LibraryRules {
     /// Reads five fields, or six with the second first. Returns the texts of the day fields too.
@@ -93,11 +88,7 @@ impl LibraryRules {
             (WEEKDAY_WILDCARD_INCLUDES_7, day) if self.last && day.contains('#') => {
                 let (day, nth) = day.split_once('#').unwrap_or_default();
                 let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
-                Some(format!(
-                    "{}#{}",
-                    number(day)?,
-                    nth.ok_or_else(|| unit.invalid_value_error(item))?
-                ))
+                Some(format!("{}#{}", number(day)?, nth.ok_or_else(|| unit.invalid_value_error(item))?))
             }
             _ => None,
         })
@@ -119,9 +110,7 @@ pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, Translati
     };
     let (mut fields, day, weekday) = library.read(text)?;
     if weekday.contains('#') && weekday.contains([',', '-', '/', 'L']) {
-        return Err(TranslationError::Refused(format!(
-            "weekday {weekday:?}: `#` stands alone there"
-        )));
+        return Err(TranslationError::Refused(format!("weekday {weekday:?}: `#` stands alone there")));
     }
     fields.both = is_wildcard(&day) || is_wildcard(&weekday);
     let fold = match fields.hours.numbers == HOUR.wildcard_bits() {
@@ -151,11 +140,7 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
         })
     });
     let first_second = i64::from(fields.seconds.numbers.trailing_zeros());
-    let fold = if again {
-        RepeatedTimePolicy::Both
-    } else {
-        RepeatedTimePolicy::First
-    };
+    let fold = if again { RepeatedTimePolicy::Both } else { RepeatedTimePolicy::First };
     Ok(Translation {
         answers: match first_second {
             0 => SearchBehavior::Fixed,
@@ -178,11 +163,7 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
     let (before, weekday) = text.rsplit_once(' ').unwrap_or(("", text));
     let both = weekday.starts_with('+');
     // At the end of a range, Sunday is 7.
-    let weekday = weekday
-        .trim_start_matches('+')
-        .to_ascii_lowercase()
-        .replace("sun-sun", "7-7")
-        .replace("-sun", "-7");
+    let weekday = weekday.trim_start_matches('+').to_ascii_lowercase().replace("sun-sun", "7-7").replace("-sun", "-7");
     let plain = format!("{before} {weekday}");
     let (mut fields, day, weekday) = library.read(plain.trim())?;
     // The first item of a list decides.
@@ -200,10 +181,7 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
 /// Reads an expression of node-cron.
 pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let library = LibraryRules {
-        forms: SyntaxRules {
-            reversed: ReversedRange::Round,
-            ..SYNTAX_REFUSING_STEP_WITHOUT_END
-        },
+        forms: SyntaxRules { reversed: ReversedRange::Round, ..SYNTAX_REFUSING_STEP_WITHOUT_END },
         last: true,
         workdays: true,
         repeats: true,
@@ -211,10 +189,7 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
     };
     let (fields, ..) = library.read(text)?;
     // The offset is that of the instant at which a clock of UTC shows the local time.
-    let fold = context
-        .zones
-        .zone(context.zone)
-        .and_then(|zone| next_backward_clock_change(&zone, context.now));
+    let fold = context.zones.zone(context.zone).and_then(|zone| next_backward_clock_change(&zone, context.now));
     let fold = match fold.is_some_and(|fold| fold.after >= 0) {
         true => RepeatedTimePolicy::Second,
         false => RepeatedTimePolicy::First,

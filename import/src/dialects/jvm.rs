@@ -10,11 +10,8 @@ use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 const DST_HANDLING: (SkippedTimePolicy, RepeatedTimePolicy) = (SkippedTimePolicy::Skip, RepeatedTimePolicy::Second);
 
-const QUARTZ_SYNTAX: SyntaxRules = SyntaxRules {
-    open: "*?",
-    start: StepWithoutEndRule::ToEnd,
-    reversed: ReversedRange::Round,
-};
+const QUARTZ_SYNTAX: SyntaxRules =
+    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Round };
 
 /// Reads an expression of Quartz: six fields from the second on, and possibly a year.
 pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationError> {
@@ -99,11 +96,7 @@ fn parse_quartz_days(text: &str) -> Result<Field, TranslationError> {
             Some(days) => days.parse::<u8>().is_ok_and(|days| days <= 30),
             None => matches!(text, "L" | "LW"),
         };
-        return if valid {
-            Ok(Field::from_special_forms(text))
-        } else {
-            Err(MONTH_DAY.invalid_value_error(text))
-        };
+        return if valid { Ok(Field::from_special_forms(text)) } else { Err(MONTH_DAY.invalid_value_error(text)) };
     }
     let days = parse_quartz_list(&MONTH_DAY, &text.replace('W', ""))?;
     Ok(match text.contains('W') {
@@ -115,12 +108,7 @@ fn parse_quartz_days(text: &str) -> Result<Field, TranslationError> {
 
 /// Reads the weekdays. They count from 1, which is Sunday.
 fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
-    let weekdays = FieldSpec {
-        least: 1,
-        most: 7,
-        end: 7,
-        ..WEEKDAY
-    };
+    let weekdays = FieldSpec { least: 1, most: 7, end: 7, ..WEEKDAY };
     if text == "L" {
         return Ok(WEEKDAY.field_from_bits("", 1 << 6));
     }
@@ -133,25 +121,16 @@ fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
         return Ok(Field::from_special_forms(format!("{}#{nth}", days.trailing_zeros())));
     }
     if let Some(day) = text.strip_suffix('L') {
-        return Ok(Field::from_special_forms(format!(
-            "{}L",
-            weekdays.parse_number(day)? - 1
-        )));
+        return Ok(Field::from_special_forms(format!("{}L", weekdays.parse_number(day)? - 1)));
     }
     // Names mean the same here.
-    let same = if text.contains(|c: char| c.is_ascii_digit()) {
-        ""
-    } else {
-        text
-    };
+    let same = if text.contains(|c: char| c.is_ascii_digit()) { "" } else { text };
     Ok(WEEKDAY.field_from_bits(same, parse_quartz_list(&weekdays, text)? >> 1))
 }
 
 /// Checks the year field, which means the same here.
 fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
-    let valid = text
-        .split([',', '-', '/'])
-        .all(|year| year == "*" || year.parse::<u16>().is_ok());
+    let valid = text.split([',', '-', '/']).all(|year| year == "*" || year.parse::<u16>().is_ok());
     match text {
         "*" | "?" => Ok(None),
         _ if valid => Ok(Some(text.to_owned())),
@@ -161,15 +140,9 @@ fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
 
 /// Reads an expression of Spring: six fields from the second on.
 pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationError> {
-    const SPRING_SYNTAX: SyntaxRules = SyntaxRules {
-        open: "*",
-        start: StepWithoutEndRule::ToEnd,
-        reversed: ReversedRange::Refused,
-    };
-    const SPRING_DAY_SYNTAX: SyntaxRules = SyntaxRules {
-        open: "*?",
-        ..SPRING_SYNTAX
-    };
+    const SPRING_SYNTAX: SyntaxRules =
+        SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
+    const SPRING_DAY_SYNTAX: SyntaxRules = SyntaxRules { open: "*?", ..SPRING_SYNTAX };
     // Days count from 0, which no month has.
     let from_0 = FieldSpec { least: 0, ..MONTH_DAY };
     let [second, minute, hour, day, month, weekday] = split_fields(text)?;
@@ -185,8 +158,5 @@ pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationErr
             WEEKDAY_WILDCARD_INCLUDES_7.parse_field(weekday, SPRING_DAY_SYNTAX)?,
         )
     };
-    Ok(Translation {
-        answers: SearchBehavior::LaterOnTheClock,
-        ..fields.to_translation(DST_HANDLING)?
-    })
+    Ok(Translation { answers: SearchBehavior::LaterOnTheClock, ..fields.to_translation(DST_HANDLING)? })
 }

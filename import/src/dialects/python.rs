@@ -13,20 +13,14 @@ use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, TranslationError> {
     let [minute, hour, day, month, weekday] = split_fields(text)?;
     // Monday is 0.
-    let monday = FieldSpec {
-        names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"],
-        ..WEEKDAY
-    };
+    let monday = FieldSpec { names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY };
     let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
         let items = text.split(',').map(|item| parse_apscheduler_list_item(unit, item));
         let numbers = items.into_iter().try_fold(0, |bits, item| Ok(bits | item?))?;
         Ok(unit.field_from_bits(text, numbers))
     };
     let last_day = day.split(',').any(|item| item.eq_ignore_ascii_case("last"));
-    let days: Vec<&str> = day
-        .split(',')
-        .filter(|item| !item.eq_ignore_ascii_case("last"))
-        .collect();
+    let days: Vec<&str> = day.split(',').filter(|item| !item.eq_ignore_ascii_case("last")).collect();
     let mut days = match &days[..] {
         [] => MONTH_DAY.field_from_bits("", 0),
         some => field(&MONTH_DAY, &some.join(","))?,
@@ -35,19 +29,10 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
         days.add(Field::from_special_forms("L"));
     }
     let from_monday = field(&monday, weekday)?.numbers;
-    let names = if weekday.contains(|c: char| c.is_ascii_digit()) {
-        ""
-    } else {
-        weekday
-    };
+    let names = if weekday.contains(|c: char| c.is_ascii_digit()) { "" } else { weekday };
     let weekdays = WEEKDAY.field_from_bits(names, (from_monday << 1 | from_monday >> 6) & WEEKDAY.wildcard_bits());
-    let fields = Fields::from_five_fields(
-        field(&MINUTE, minute)?,
-        field(&HOUR, hour)?,
-        days,
-        field(&MONTH, month)?,
-        weekdays,
-    );
+    let fields =
+        Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays);
     let trigger = Trigger {
         months: fields.months.numbers,
         days: fields.days.numbers,
@@ -64,11 +49,8 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
 
 /// Reads an item of a list. Text after a range of names is ignored, and any step must fit its range.
 fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
-    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
-        open: "*",
-        start: StepWithoutEndRule::ToEnd,
-        reversed: ReversedRange::Refused,
-    };
+    const SYNTAX_RULES: SyntaxRules =
+        SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
@@ -94,11 +76,8 @@ fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, Tran
 
 /// Reads the arguments of `crontab(…)`, such as `crontab(minute=0, hour='*/3')`. Those left out are `*`.
 pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationError> {
-    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
-        open: "*",
-        start: StepWithoutEndRule::Refused,
-        reversed: ReversedRange::Round,
-    };
+    const SYNTAX_RULES: SyntaxRules =
+        SyntaxRules { open: "*", start: StepWithoutEndRule::Refused, reversed: ReversedRange::Round };
     let mut fields = Fields::from_five_fields(
         MINUTE.field_from_bits("*", MINUTE.wildcard_bits()),
         HOUR.field_from_bits("*", HOUR.wildcard_bits()),
@@ -115,9 +94,7 @@ pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationErr
             "month_of_year" => fields.months = MONTH.parse_field(value, SYNTAX_RULES)?,
             "day_of_week" => fields.weekdays = WEEKDAY.parse_field(&abbreviate_weekdays(value), SYNTAX_RULES)?,
             _ => {
-                return Err(TranslationError::Refused(format!(
-                    "{name:?} is not an argument of crontab() there"
-                )));
+                return Err(TranslationError::Refused(format!("{name:?} is not an argument of crontab() there")));
             }
         }
     }
@@ -144,15 +121,7 @@ fn parse_keyword_arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationE
 
 /// Shortens the full names of weekdays, which Celery accepts too.
 fn abbreviate_weekdays(text: &str) -> String {
-    const WEEKDAY_NAMES: [&str; 7] = [
-        "sunday",
-        "monday",
-        "tuesday",
-        "wednesday",
-        "thursday",
-        "friday",
-        "saturday",
-    ];
+    const WEEKDAY_NAMES: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
     let mut short = text.to_ascii_lowercase();
     for name in WEEKDAY_NAMES {
         short = short.replace(name, &name[..3]);
@@ -206,10 +175,7 @@ fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<
         MONTH_DAY | WEEKDAY if list == "?" => return Ok(unit.field_from_bits("*", unit.wildcard_bits())),
         MONTH_DAY if item == "l" => return Ok(Field::from_special_forms("L")),
         MONTH_DAY if list == item && item.len() > 1 && (item.starts_with('w') || item.ends_with('w')) => {
-            return Ok(Field::from_special_forms(format!(
-                "{}W",
-                number(item.trim_matches('w'))?
-            )));
+            return Ok(Field::from_special_forms(format!("{}W", number(item.trim_matches('w'))?)));
         }
         WEEKDAY if item.contains('#') => {
             let (day, nth) = item.split_once('#').unwrap_or_default();
@@ -242,11 +208,7 @@ fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<
     let before = range_bits(first, unit.most, step);
     let highest = 63 - before.leading_zeros() as u8;
     let (left, size) = (unit.most - highest, unit.most - unit.least + 1);
-    let skipped = if (highest - unit.least).saturating_add(step) > size && left < step {
-        step - left - 1
-    } else {
-        0
-    };
+    let skipped = if (highest - unit.least).saturating_add(step) > size && left < step { step - left - 1 } else { 0 };
     let after = match unit.least.checked_add(skipped) {
         Some(least) if least <= last => range_bits(least, last, step),
         _ => 0,

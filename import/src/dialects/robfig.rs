@@ -7,11 +7,8 @@ use crate::fields::{
 };
 use sched_core::schedule::{RepeatedTimePolicy, Schedule, SkippedTimePolicy, parse_duration};
 
-const ROBFIG_SYNTAX: SyntaxRules = SyntaxRules {
-    open: "*?",
-    start: StepWithoutEndRule::ToEnd,
-    reversed: ReversedRange::Refused,
-};
+const ROBFIG_SYNTAX: SyntaxRules =
+    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
 
 /// Reads an expression of five fields, or of Dkron's six, whose first one is the second.
 pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translation, TranslationError> {
@@ -19,10 +16,7 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
         if let Some(rest) = text.strip_prefix(prefix) {
             let (zone, rest) = rest.split_once(' ').unwrap_or((rest, ""));
             let read = translate(rest.trim(), is_dkron, context)?;
-            return Ok(Translation {
-                zone: Some(zone.to_owned()),
-                ..read
-            });
+            return Ok(Translation { zone: Some(zone.to_owned()), ..read });
         }
     }
     if let Some(every) = text.strip_prefix("@every ") {
@@ -31,9 +25,7 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
     if is_dkron {
         match text.split_once(' ').unwrap_or((text, "")) {
             ("@at", at) => {
-                let at = at
-                    .parse()
-                    .map_err(|_| TranslationError::Refused(format!("{at:?} is not a time")))?;
+                let at = at.parse().map_err(|_| TranslationError::Refused(format!("{at:?} is not a time")))?;
                 return Ok(non_cron_translation(Schedule::At(at)));
             }
             ("@manually", "") => return Ok(non_cron_translation(Schedule::Manual)),

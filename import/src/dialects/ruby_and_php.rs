@@ -12,31 +12,15 @@ use crate::fields::{
 use sched_core::Timestamp;
 use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy};
 
-const FUGIT_SYNTAX: SyntaxRules = SyntaxRules {
-    open: "*",
-    start: StepWithoutEndRule::ToEnd,
-    reversed: ReversedRange::Round,
-};
+const FUGIT_SYNTAX: SyntaxRules =
+    SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Round };
 
 /// Reads an expression of fugit: five fields, or six with the second first, and possibly a zone.
 pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
-    let text = expand_macro(
-        text,
-        &[
-            "@yearly",
-            "@annually",
-            "@monthly",
-            "@weekly",
-            "@daily",
-            "@midnight",
-            "@noon",
-            "@hourly",
-        ],
-    );
+    let text =
+        expand_macro(text, &["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@noon", "@hourly"]);
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
-    let named = words
-        .last()
-        .filter(|word| words.len() > 5 && context.zones.zone(word).is_some());
+    let named = words.last().filter(|word| words.len() > 5 && context.zones.zone(word).is_some());
     let zone = named.map(|zone| (*zone).to_owned());
     if zone.is_some() {
         words.pop();
@@ -89,32 +73,16 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
     for (weekday, nth) in back {
         // The second last Friday is the Friday among the days from 13 to 7 before the last one.
         let days = (7 * (nth - 1)..7 * nth).filter(|day| *day <= 30);
-        let days = Field {
-            special: days.map(|day| format!("L-{day}")).collect(),
-            ..MONTH_DAY.field_from_bits("", 0)
-        };
-        let fields = Fields {
-            days,
-            weekdays: WEEKDAY.field_from_bits("", 1 << weekday),
-            both: true,
-            ..fields.clone()
-        };
+        let days = Field { special: days.map(|day| format!("L-{day}")).collect(), ..MONTH_DAY.field_from_bits("", 0) };
+        let fields = Fields { days, weekdays: WEEKDAY.field_from_bits("", 1 << weekday), both: true, ..fields.clone() };
         written.push(fields.to_native_cron()?);
     }
     let form = match weeks {
         None => ScheduleForm::Cron(written.clone(), (SkippedTimePolicy::Skip, fold)),
         Some(weeks) => ScheduleForm::Other(nth_week_schedule(&fields, weeks, fold, zone.as_deref(), context)?),
     };
-    let weeks = weeks.map(|weeks| WeekFilter {
-        days: if is_open { 0 } else { fields.days.numbers },
-        ..weeks
-    });
-    Ok(Translation {
-        form,
-        zone,
-        answers: SearchBehavior::OtherTimeOnTheClock { weeks },
-        pool: written,
-    })
+    let weeks = weeks.map(|weeks| WeekFilter { days: if is_open { 0 } else { fields.days.numbers }, ..weeks });
+    Ok(Translation { form, zone, answers: SearchBehavior::OtherTimeOnTheClock { weeks }, pool: written })
 }
 
 fn parse_fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
@@ -130,10 +98,7 @@ fn parse_fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationE
 fn parse_fugit_month_day(item: &str) -> Result<Field, TranslationError> {
     let back = match item.to_ascii_lowercase().as_str() {
         "l" | "last" => Some(1),
-        day => day
-            .strip_prefix('-')
-            .map(|day| MONTH_DAY.parse_number(day))
-            .transpose()?,
+        day => day.strip_prefix('-').map(|day| MONTH_DAY.parse_number(day)).transpose()?,
     };
     Ok(match back {
         None => parse_fugit_field(&MONTH_DAY, item)?,
@@ -175,14 +140,10 @@ fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
         field.add(match range.split_once('-') {
             // With a step, a range that ends before it starts is empty.
             Some((first, last)) if !step.is_empty() => {
-                let (first, last) = (
-                    WEEKDAY_SUNDAY_0_OR_7.parse_number(first)?,
-                    WEEKDAY_SUNDAY_0_OR_7.parse_number(last)?,
-                );
-                WEEKDAY_SUNDAY_0_OR_7.field_from_bits(
-                    day,
-                    range_bits(first, last, WEEKDAY_SUNDAY_0_OR_7.parse_step(step, day)?),
-                )
+                let (first, last) =
+                    (WEEKDAY_SUNDAY_0_OR_7.parse_number(first)?, WEEKDAY_SUNDAY_0_OR_7.parse_number(last)?);
+                WEEKDAY_SUNDAY_0_OR_7
+                    .field_from_bits(day, range_bits(first, last, WEEKDAY_SUNDAY_0_OR_7.parse_step(step, day)?))
             }
             // Without an end, a step has no effect.
             None if range != "*" => {
@@ -205,26 +166,16 @@ fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
     }
     let first = weeks.first().copied().flatten();
     if weeks.iter().any(|weeks| *weeks != first) {
-        return Err(TranslationError::Unsupported(
-            "weekdays in different weeks have no counterpart here".to_owned(),
-        ));
+        return Err(TranslationError::Unsupported("weekdays in different weeks have no counterpart here".to_owned()));
     }
-    Ok(Weekdays {
-        field: (!field.is_empty() || !back.is_empty()).then_some(field),
-        back,
-        weeks: first,
-    })
+    Ok(Weekdays { field: (!field.is_empty() || !back.is_empty()).then_some(field), back, weeks: first })
 }
 
 /// Reads `2` or `2+1`.
 fn parse_week_filter(text: &str) -> Option<WeekFilter> {
     let (every, plus) = text.split_once('+').unwrap_or((text, "0"));
     let every = every.parse::<u16>().ok().filter(|every| *every > 0)?;
-    Some(WeekFilter {
-        every: every.into(),
-        plus: plus.parse::<u16>().ok()?.into(),
-        days: 0,
-    })
+    Some(WeekFilter { every: every.into(), plus: plus.parse::<u16>().ok()?.into(), days: 0 })
 }
 
 /// Returns when repeated times run: a run is left out if its local time is that of the run before, as if only one time is repeated.
@@ -240,11 +191,7 @@ fn fugit_repeated_time_policy(fields: &Fields, zone: Option<&str>, context: &Con
             && fields.minutes.numbers >> minute & 1 == 1
             && fields.seconds.numbers >> (second % 60) & 1 == 1
     });
-    if runs.take(2).count() == 2 {
-        RepeatedTimePolicy::Both
-    } else {
-        RepeatedTimePolicy::First
-    }
+    if runs.take(2).count() == 2 { RepeatedTimePolicy::Both } else { RepeatedTimePolicy::First }
 }
 
 /// Returns rules for weekdays in every nth week, and for days of the month.
@@ -261,15 +208,8 @@ fn nth_week_schedule(
         return Err(TranslationError::Unsupported(what.to_owned()));
     }
     let numbers = |bits: u64| (0..60u8).filter(move |number| bits >> number & 1 == 1);
-    let list = |bits: u64| {
-        numbers(bits)
-            .map(|number| number.to_string())
-            .collect::<Vec<_>>()
-            .join(",")
-    };
-    let days: Vec<&str> = numbers(fields.weekdays.numbers)
-        .map(|day| WEEKDAY_CODES[usize::from(day)])
-        .collect();
+    let list = |bits: u64| numbers(bits).map(|number| number.to_string()).collect::<Vec<_>>().join(",");
+    let days: Vec<&str> = numbers(fields.weekdays.numbers).map(|day| WEEKDAY_CODES[usize::from(day)]).collect();
     let mut times = format!(
         ";BYHOUR={};BYMINUTE={};BYSECOND={}",
         list(fields.hours.numbers),
@@ -279,11 +219,7 @@ fn nth_week_schedule(
     if fields.months.numbers != MONTH.wildcard_bits() {
         times.push_str(&format!(";BYMONTH={}", list(fields.months.numbers)));
     }
-    let mut rules = vec![format!(
-        "FREQ=WEEKLY;INTERVAL={};WKST=TU;BYDAY={}{times}",
-        weeks.every,
-        days.join(",")
-    )];
+    let mut rules = vec![format!("FREQ=WEEKLY;INTERVAL={};WKST=TU;BYDAY={}{times}", weeks.every, days.join(","))];
     if !fields.both {
         rules.push(format!("FREQ=DAILY;BYMONTHDAY={}{times}", list(fields.days.numbers)));
     }
@@ -327,19 +263,10 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     }
     let fields = Fields {
         both,
-        ..Fields::from_five_fields(
-            field(&MINUTE, minute)?,
-            field(&HOUR, hour)?,
-            days,
-            field(&MONTH, month)?,
-            weekdays,
-        )
+        ..Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays)
     };
     // The library does not notice a gap of half an hour.
-    let gap = context
-        .zones
-        .zone(context.zone)
-        .and_then(|zone| next_forward_clock_change(&zone, context.now));
+    let gap = context.zones.zone(context.zone).and_then(|zone| next_forward_clock_change(&zone, context.now));
     let gap = match gap.is_some_and(|gap| gap.affected_local_seconds().1 < 3600) {
         true => SkippedTimePolicy::Skip,
         false => SkippedTimePolicy::Later,
@@ -348,10 +275,8 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
 }
 
 /// Sunday is 0 or 7, and 7 as a name.
-const PHP_WEEKDAY: FieldSpec = FieldSpec {
-    names: &["-", "mon", "tue", "wed", "thu", "fri", "sat", "sun"],
-    ..WEEKDAY_WILDCARD_INCLUDES_7
-};
+const PHP_WEEKDAY: FieldSpec =
+    FieldSpec { names: &["-", "mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY_WILDCARD_INCLUDES_7 };
 
 /// Reads a field. The library fails when it looks at some items, and finds nothing behind them; also returns whether there is one.
 fn parse_php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), TranslationError> {
@@ -392,9 +317,7 @@ fn parse_php_special_day(unit: &FieldSpec, item: &str) -> Result<Option<String>,
 fn parse_php_list_item(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationError> {
     let is_weekday = *unit == PHP_WEEKDAY;
     if item == "*" || item == "?" && (is_weekday || *unit == MONTH_DAY) {
-        return Ok(Some(
-            unit.wildcard_bits() & if is_weekday { WEEKDAY.wildcard_bits() } else { u64::MAX },
-        ));
+        return Ok(Some(unit.wildcard_bits() & if is_weekday { WEEKDAY.wildcard_bits() } else { u64::MAX }));
     }
     // At the ends of a range, Sunday is the number that makes it longest.
     let range = match item.split_once('-') {
@@ -432,18 +355,10 @@ fn parse_php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, Translat
     let Some(step) = step else {
         return Ok(Some(range_bits(ends.0, ends.1, 1)));
     };
-    let step = step
-        .parse::<usize>()
-        .ok()
-        .filter(|step| *step > 0)
-        .ok_or_else(|| unit.invalid_value_error(text))?;
+    let step = step.parse::<usize>().ok().filter(|step| *step > 0).ok_or_else(|| unit.invalid_value_error(text))?;
     // In a range with a step, names count as 0.
     let number = |text: &str, number: u8| {
-        if text.starts_with(|c: char| c.is_ascii_alphabetic()) {
-            0
-        } else {
-            number
-        }
+        if text.starts_with(|c: char| c.is_ascii_alphabetic()) { 0 } else { number }
     };
     let ends = (number(first, ends.0), number(last, ends.1));
     if ends.0 < unit.least || ends.0 > ends.1 {

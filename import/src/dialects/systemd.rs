@@ -7,11 +7,8 @@ use crate::fields::{
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
-const SYSTEMD_SYNTAX: SyntaxRules = SyntaxRules {
-    open: "*",
-    start: StepWithoutEndRule::ToEnd,
-    reversed: ReversedRange::Refused,
-};
+const SYSTEMD_SYNTAX: SyntaxRules =
+    SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
 
 /// Words that stand for an expression, as in calendarspec.c of systemd. It keeps a misspelled one for old units.
 const SHORTHANDS: [(&str, &str); 13] = [
@@ -34,9 +31,7 @@ const SHORTHANDS: [(&str, &str); 13] = [
 pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let refused = |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
-    let zone = words
-        .last()
-        .filter(|word| words.len() > 1 && context.zones.zone(word).is_some());
+    let zone = words.last().filter(|word| words.len() > 1 && context.zones.zone(word).is_some());
     let zone = zone.map(|zone| (*zone).to_owned());
     if zone.is_some() {
         words.pop();
@@ -78,11 +73,7 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
         ..Fields::from_five_fields(
             parse_component(&MINUTE, minute)?,
             parse_component(&HOUR, hour)?,
-            if is_back {
-                parse_days_from_month_end(day)?
-            } else {
-                parse_component(&MONTH_DAY, day)?
-            },
+            if is_back { parse_days_from_month_end(day)? } else { parse_component(&MONTH_DAY, day)? },
             parse_component(&MONTH, month)?,
             weekdays,
         )
@@ -98,39 +89,23 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
 
 /// Writes a weekday among the last seven days of the month as the last one.
 fn simplify_last_weekday(mut fields: Fields) -> Fields {
-    let is_last_week = fields
-        .days
-        .special
-        .iter()
-        .map(String::as_str)
-        .eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
+    let is_last_week =
+        fields.days.special.iter().map(String::as_str).eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
     if is_last_week && fields.weekdays.numbers != WEEKDAY.wildcard_bits() {
         let days = (0..7).filter(|day| fields.weekdays.numbers >> day & 1 == 1);
-        fields.weekdays = Field {
-            special: days.map(|day| format!("{day}L")).collect(),
-            ..WEEKDAY.field_from_bits("", 0)
-        };
+        fields.weekdays =
+            Field { special: days.map(|day| format!("{day}L")).collect(), ..WEEKDAY.field_from_bits("", 0) };
         fields.days = MONTH_DAY.field_from_bits("*", MONTH_DAY.wildcard_bits());
     }
     fields
 }
 
 fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
-    const WEEKDAY_NAMES: [&str; 7] = [
-        "monday",
-        "tuesday",
-        "wednesday",
-        "thursday",
-        "friday",
-        "saturday",
-        "sunday",
-    ];
+    const WEEKDAY_NAMES: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
     // The week begins with Monday.
     let number = |text: &str| {
         let lower = text.to_ascii_lowercase();
-        let found = WEEKDAY_NAMES
-            .iter()
-            .position(|name| *name == lower || name[..3] == lower);
+        let found = WEEKDAY_NAMES.iter().position(|name| *name == lower || name[..3] == lower);
         found.ok_or_else(|| WEEKDAY.invalid_value_error(text))
     };
     let mut days = 0;
@@ -169,11 +144,7 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
 /// Reads days that count from the end of the month: `1` is the last one. A step without an end goes on to the last day.
 fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
     // Every month has 28 days.
-    let back = FieldSpec {
-        most: 28,
-        end: 28,
-        ..MONTH_DAY
-    };
+    let back = FieldSpec { most: 28, end: 28, ..MONTH_DAY };
     let mut days = 0;
     for item in text.replace("..", "-").split(',') {
         days |= match item.split_once('/') {
@@ -182,25 +153,14 @@ fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
                 if step >= first {
                     return Err(back.invalid_value_error(item));
                 }
-                (1..=first)
-                    .rev()
-                    .step_by(step.into())
-                    .fold(0, |bits, day| bits | 1u64 << day)
+                (1..=first).rev().step_by(step.into()).fold(0, |bits, day| bits | 1u64 << day)
             }
-            _ => back.parse_item(
-                item,
-                SyntaxRules {
-                    open: "",
-                    ..SYSTEMD_SYNTAX
-                },
-            )?,
+            _ => back.parse_item(item, SyntaxRules { open: "", ..SYSTEMD_SYNTAX })?,
         };
     }
     let back = (0..28).filter(|back| days >> (back + 1) & 1 == 1);
     Ok(Field {
-        special: back
-            .map(|back| if back == 0 { "L".to_owned() } else { format!("L-{back}") })
-            .collect(),
+        special: back.map(|back| if back == 0 { "L".to_owned() } else { format!("L-{back}") }).collect(),
         ..MONTH_DAY.field_from_bits("", 0)
     })
 }
@@ -218,9 +178,8 @@ fn translate_years(text: &str) -> Result<Option<String>, TranslationError> {
         _ => Err(refused()),
     };
     let items = text.split(',').map(|item| {
-        let (range, step) = item
-            .split_once('/')
-            .map_or((item, String::new()), |(range, step)| (range, format!("/{step}")));
+        let (range, step) =
+            item.split_once('/').map_or((item, String::new()), |(range, step)| (range, format!("/{step}")));
         let range = match range.split_once("..") {
             Some((first, last)) => format!("{}-{}", year(first)?, year(last)?),
             None => year(range)?,

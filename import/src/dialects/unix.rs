@@ -57,11 +57,8 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
 }
 
 fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
-    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
-        open: "*",
-        start: StepWithoutEndRule::Refused,
-        reversed: ReversedRange::Empty,
-    };
+    const SYNTAX_RULES: SyntaxRules =
+        SyntaxRules { open: "*", start: StepWithoutEndRule::Refused, reversed: ReversedRange::Empty };
     if let Some((first, last)) = item.split_once('~')
         && !is_debian
     {
@@ -93,24 +90,15 @@ pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationEr
     let weekdays = field(&WEEKDAY, weekday)?;
     let fields = Fields {
         both: days.numbers == MONTH_DAY.wildcard_bits() || weekdays.numbers == WEEKDAY.wildcard_bits(),
-        ..Fields::from_five_fields(
-            field(&MINUTE, minute)?,
-            field(&HOUR, hour)?,
-            days,
-            field(&MONTH, month)?,
-            weekdays,
-        )
+        ..Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays)
     };
     fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
 }
 
 fn parse_busybox_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     // A start without an end stands alone, whatever its step.
-    const SYNTAX_RULES: SyntaxRules = SyntaxRules {
-        open: "*",
-        start: StepWithoutEndRule::Alone,
-        reversed: ReversedRange::Round,
-    };
+    const SYNTAX_RULES: SyntaxRules =
+        SyntaxRules { open: "*", start: StepWithoutEndRule::Alone, reversed: ReversedRange::Round };
     let range = item.split('/').next().unwrap_or_default();
     // A number beyond the field's end matches everything.
     let beyond = |text: &str| text.parse::<u32>().is_ok_and(|number| number > u32::from(unit.most));

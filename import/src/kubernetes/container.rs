@@ -5,21 +5,10 @@ use sched_proto::action::{Action, ContainerAction, ContainerLimits, HOST_NETWORK
 use serde_json::Value;
 
 /// Fields of a Job that are carried over, or mean nothing without Kubernetes.
-const KNOWN_JOB_FIELDS: [&str; 4] = [
-    "template",
-    "backoffLimit",
-    "activeDeadlineSeconds",
-    "ttlSecondsAfterFinished",
-];
+const KNOWN_JOB_FIELDS: [&str; 4] = ["template", "backoffLimit", "activeDeadlineSeconds", "ttlSecondsAfterFinished"];
 /// The same for its pod.
-const KNOWN_POD_FIELDS: [&str; 6] = [
-    "containers",
-    "securityContext",
-    "restartPolicy",
-    "activeDeadlineSeconds",
-    "hostNetwork",
-    "volumes",
-];
+const KNOWN_POD_FIELDS: [&str; 6] =
+    ["containers", "securityContext", "restartPolicy", "activeDeadlineSeconds", "hostNetwork", "volumes"];
 /// The same for its container.
 const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "name",
@@ -53,18 +42,10 @@ pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result
     };
     let job = &template["spec"];
     let levels: [(&str, &Value, &[&str]); 7] = [
-        (
-            "jobTemplate.metadata.",
-            &template["metadata"],
-            &["name", "creationTimestamp"],
-        ),
+        ("jobTemplate.metadata.", &template["metadata"], &["name", "creationTimestamp"]),
         ("", job, &KNOWN_JOB_FIELDS),
         ("template.", &job["template"], &["metadata", "spec"]),
-        (
-            "template.metadata.",
-            &job["template"]["metadata"],
-            &["name", "creationTimestamp"],
-        ),
+        ("template.metadata.", &job["template"]["metadata"], &["name", "creationTimestamp"]),
         ("", pod, &KNOWN_POD_FIELDS),
         ("", container, &KNOWN_CONTAINER_FIELDS),
         ("resources.", &container["resources"], &["limits"]),
@@ -72,11 +53,7 @@ pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result
     for (prefix, object, known) in levels {
         let is_default = |(name, json): &&(&str, &str)| json.parse::<Value>().is_ok_and(|value| object[name] == value);
         let defaults = DEFAULT_VALUES.iter().filter(is_default).map(|(name, _)| *name);
-        draft.report_other_fields(
-            prefix,
-            object,
-            &defaults.chain(known.iter().copied()).collect::<Vec<_>>(),
-        );
+        draft.report_other_fields(prefix, object, &defaults.chain(known.iter().copied()).collect::<Vec<_>>());
     }
     let is_words =
         |list: &Value| list.is_null() || list.as_array().is_some_and(|list| list.iter().all(Value::is_string));
@@ -93,9 +70,7 @@ pub(super) fn container_action(template: &Value, draft: &mut JobDraft) -> Result
     };
     let mut given = action.entrypoint.iter().chain(&action.command);
     if given.any(|word| word.contains("$(")) {
-        draft
-            .left_out
-            .push("variables in the command, such as $(NAME)".to_owned());
+        draft.left_out.push("variables in the command, such as $(NAME)".to_owned());
     }
     action.set_pull(pull_policy(container, &action.image));
     convert_env(container, &mut action, draft);
@@ -112,11 +87,7 @@ fn as_owned_string(value: &Value) -> Option<String> {
 }
 
 fn command_words(list: &Value) -> Vec<String> {
-    list.as_array()
-        .into_iter()
-        .flatten()
-        .filter_map(unescape_dollars)
-        .collect()
+    list.as_array().into_iter().flatten().filter_map(unescape_dollars).collect()
 }
 
 /// Returns a word of a command, or the value of a variable. Kubernetes turns `$$` into `$` there.
@@ -145,15 +116,11 @@ fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobD
         draft.report_other_fields(&format!("env.{name}."), variable, &["name", "value", "valueFrom"]);
         let from = &variable["valueFrom"];
         if !variable["value"].is_string() && !variable["value"].is_null() {
-            draft
-                .left_out
-                .push(format!("variable {name}, whose value is not a text"));
+            draft.left_out.push(format!("variable {name}, whose value is not a text"));
         } else if from.is_null() {
             let value = unescape_dollars(&variable["value"]).unwrap_or_default();
             if value.contains("$(") {
-                draft
-                    .left_out
-                    .push(format!("variables in the value of {name}, such as $(NAME)"));
+                draft.left_out.push(format!("variables in the value of {name}, such as $(NAME)"));
             }
             action.env.insert(name, value);
         } else if from["secretKeyRef"].is_object() {
@@ -161,9 +128,7 @@ fn convert_env(container: &Value, action: &mut ContainerAction, draft: &mut JobD
                 "variable {name} from a Secret: create it with `schedcli secret set`, and name it in the task"
             ));
         } else {
-            draft
-                .left_out
-                .push(format!("variable {name}, whose value Kubernetes finds"));
+            draft.left_out.push(format!("variable {name}, whose value Kubernetes finds"));
         }
     }
 }
@@ -174,9 +139,7 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
             "privileged" => action.privileged = is_on(value),
             "runAsUser" => {
                 let group = context["runAsGroup"].as_u64().map(|group| format!(":{group}"));
-                action.user = value
-                    .as_u64()
-                    .map(|user| format!("{user}{}", group.unwrap_or_default()));
+                action.user = value.as_u64().map(|user| format!("{user}{}", group.unwrap_or_default()));
             }
             "runAsGroup" if context["runAsUser"].is_u64() => {}
             // No container of a task can gain rights.
@@ -246,9 +209,7 @@ fn parse_quantity(value: &Value) -> Option<f64> {
         return Some(number);
     }
     let text = value.as_str()?;
-    let (digits, factor) = UNITS
-        .iter()
-        .find_map(|(unit, factor)| Some((text.strip_suffix(*unit)?, factor)))?;
+    let (digits, factor) = UNITS.iter().find_map(|(unit, factor)| Some((text.strip_suffix(*unit)?, factor)))?;
     let number: f64 = digits.parse().ok()?;
     (number.is_finite() && number >= 0.0).then_some(number * factor)
 }

@@ -240,10 +240,7 @@ impl Command {
     }
 
     pub(super) fn splits_variable(&self) -> bool {
-        self.arguments
-            .iter()
-            .flatten()
-            .any(|piece| matches!(piece, WordPart::Words(_)))
+        self.arguments.iter().flatten().any(|piece| matches!(piece, WordPart::Words(_)))
     }
 
     /// Writes the command for a shell, which replaces the variables and nothing else. If a setting that gives a variable its value was left
@@ -265,9 +262,7 @@ impl Command {
             _ => String::new(),
         };
         let arguments = self.arguments.iter().map(|word| word.iter().map(written).collect());
-        let words: Vec<String> = std::iter::once(starter + &quote(&self.program))
-            .chain(arguments)
-            .collect();
+        let words: Vec<String> = std::iter::once(starter + &quote(&self.program)).chain(arguments).collect();
         words.join(" ")
     }
 }
@@ -280,10 +275,9 @@ pub(super) fn is_variable_name(name: &str) -> bool {
 fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Vec<WordPart>>, String> {
     if let Some(name) = word.strip_prefix('$').filter(|name| !name.starts_with(['{', '$'])) {
         return Ok(match env.get(name) {
-            Some(value) => split_words(value, Escapes::Plain)?
-                .into_iter()
-                .map(|word| vec![WordPart::Text(word)])
-                .collect(),
+            Some(value) => {
+                split_words(value, Escapes::Plain)?.into_iter().map(|word| vec![WordPart::Text(word)]).collect()
+            }
             None if is_variable_name(name) => vec![vec![WordPart::Words(name.to_owned())]],
             None => Vec::new(),
         });
@@ -362,10 +356,7 @@ pub(super) fn split_words(text: &str, escapes: Escapes) -> Result<Vec<String>, S
         return Err(format!("{text:?} has a quote without an end"));
     }
     words.extend(word);
-    Ok(words
-        .iter()
-        .map(|word| String::from_utf8_lossy(word).into_owned())
-        .collect())
+    Ok(words.iter().map(|word| String::from_utf8_lossy(word).into_owned()).collect())
 }
 
 /// Reads what follows a backslash. Returns its bytes and the rest.
@@ -380,9 +371,7 @@ fn read_escape(text: &str) -> Option<(Vec<u8>, &str)> {
         "U" => (16, rest.split_at_checked(8)?),
         _ => (8, text.split_at_checked(3)?),
     };
-    let number = u32::from_str_radix(digits, radix)
-        .ok()
-        .filter(|number| *number > 0 && !digits.starts_with('+'))?;
+    let number = u32::from_str_radix(digits, radix).ok().filter(|number| *number > 0 && !digits.starts_with('+'))?;
     match letter {
         "u" | "U" => Some((char::from_u32(number)?.to_string().into_bytes(), rest)),
         _ => Some((vec![u8::try_from(number).ok()?], rest)),
@@ -406,15 +395,9 @@ ExecStart=/bin/echo a \
 ExecStart=/bin/echo c\\
 ExecStart=/bin/echo d;e ;f
 "#;
-        let file = File {
-            text: text.to_owned(),
-            ..File::default()
-        };
+        let file = File { text: text.to_owned(), ..File::default() };
         let unit = Unit::read(&file);
-        let lines = unit
-            .all_values("Service", "ExecStart")
-            .into_iter()
-            .flat_map(split_commands);
+        let lines = unit.all_values("Service", "ExecStart").into_iter().flat_map(split_commands);
         let commands: Result<Vec<String>, String> = lines
             .map(|line| {
                 let argv =
@@ -422,12 +405,7 @@ ExecStart=/bin/echo d;e ;f
                 Ok(argv.unwrap_or_default().join("|"))
             })
             .collect();
-        let expected = [
-            "/bin/echo|a|b|;|x ; y",
-            "/bin/echo|second",
-            "/bin/echo|c\\",
-            "/bin/echo|d;e|;f",
-        ];
+        let expected = ["/bin/echo|a|b|;|x ; y", "/bin/echo|second", "/bin/echo|c\\", "/bin/echo|d;e|;f"];
         assert_eq!(commands, Ok(expected.map(str::to_owned).to_vec()));
     }
 }

@@ -12,10 +12,7 @@ use std::collections::BTreeMap;
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Names of exit codes, as `systemd-analyze exit-status` lists them: the first code, and its name with the following ones.
 const EXIT_CODE_NAMES: [(i32, &str); 2] = [
-    (
-        0,
-        "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED NOTCONFIGURED NOTRUNNING",
-    ),
+    (0, "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED NOTCONFIGURED NOTRUNNING"),
     (
         64,
         "USAGE DATAERR NOINPUT NOUSER NOHOST UNAVAILABLE SOFTWARE OSERR OSFILE CANTCREAT IOERR TEMPFAIL PROTOCOL NOPERM CONFIG",
@@ -69,12 +66,7 @@ pub(super) fn convert_service(
     };
     let argv = plain.unwrap_or_else(|| {
         // The shell would take the words of a variable for patterns of file names.
-        script.extend(
-            commands
-                .iter()
-                .any(|(_, command)| command.splits_variable())
-                .then(|| "set -f".to_owned()),
-        );
+        script.extend(commands.iter().any(|(_, command)| command.splits_variable()).then(|| "set -f".to_owned()));
         let has_file = unit.has("Service", "EnvironmentFile");
         let codes: Vec<String> = success_codes.iter().map(i32::to_string).collect();
         script.extend(commands.iter().map(|(step, command)| {
@@ -82,10 +74,9 @@ pub(super) fn convert_service(
             match *step {
                 _ if command.may_fail => format!("{{ {text} || true; }}"),
                 "ExecCondition" if codes.is_empty() => format!("{{ {text} || exit $(($? == 255)); }}"),
-                "ExecCondition" => format!(
-                    "{{ {text} || case $? in {}) ;; 255) exit 255;; *) exit 0;; esac; }}",
-                    codes.join("|")
-                ),
+                "ExecCondition" => {
+                    format!("{{ {text} || case $? in {}) ;; 255) exit 255;; *) exit 0;; esac; }}", codes.join("|"))
+                }
                 _ if codes.is_empty() => text,
                 _ => format!("{{ {text} || case $? in {}) ;; *) exit; esac; }}", codes.join("|")),
             }
@@ -103,11 +94,7 @@ pub(super) fn convert_service(
         env,
         dir,
         success_codes,
-        user: if lesser_user.is_some() {
-            Some("root".to_owned())
-        } else {
-            user
-        },
+        user: if lesser_user.is_some() { Some("root".to_owned()) } else { user },
         keep_processes: unit.parse("Service", "KillMode", keeps).unwrap_or(false),
         ..CommandAction::default()
     })
@@ -119,9 +106,7 @@ fn read_environment(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraf
         for word in split_words(line, Escapes::Strict)? {
             match specifiers.expand(&word)?.split_once('=') {
                 Some((name, value)) if is_variable_name(name) => _ = env.insert(name.to_owned(), value.to_owned()),
-                _ => draft
-                    .left_out
-                    .push(format!("Environment={word}, which systemd ignores")),
+                _ => draft.left_out.push(format!("Environment={word}, which systemd ignores")),
             }
         }
     }
@@ -132,9 +117,7 @@ fn read_environment(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraf
 fn check_variables(unit: &Unit, command: &Command, env: &Variables, draft: &mut JobDraft) -> Result<(), String> {
     for (name, is_split) in command.variables() {
         if unit.has("Service", "UnsetEnvironment") {
-            return Err(format!(
-                "uses ${name} in a command, and UnsetEnvironment= is not carried over"
-            ));
+            return Err(format!("uses ${name} in a command, and UnsetEnvironment= is not carried over"));
         }
         if unit.has("Service", "EnvironmentFile") {
             let what =
@@ -168,17 +151,9 @@ fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft)
         draft.differences.push(what.to_owned());
     }
     // A oneshot service is active while it starts; any other one has started at once.
-    let names: &[&str] = if is_oneshot {
-        &["TimeoutSec", "TimeoutStartSec"]
-    } else {
-        &["RuntimeMaxSec"]
-    };
+    let names: &[&str] = if is_oneshot { &["TimeoutSec", "TimeoutStartSec"] } else { &["RuntimeMaxSec"] };
     let parse = |text: &str| {
-        if text == "infinity" {
-            Some(0)
-        } else {
-            parse_time_span(text)
-        }
+        if text == "infinity" { Some(0) } else { parse_time_span(text) }
     };
     if let Some(ms @ 1..) = unit.parse_synonyms("Service", names, parse) {
         draft.set_policy("time_limit", &format_duration(ms));
@@ -195,9 +170,7 @@ fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft)
 fn report_commands(commands: &[(&str, Command)], env: &Variables, draft: &mut JobDraft) {
     for (_, command) in commands {
         if let Some(name) = &command.process_name {
-            draft
-                .left_out
-                .push(format!("the prefix @, which gives a process the name {name:?}"));
+            draft.left_out.push(format!("the prefix @, which gives a process the name {name:?}"));
         }
         if !command.program.contains('/') && env.get("PATH").is_some_and(|path| path != PATH) {
             draft.differences.push(format!(
@@ -231,14 +204,8 @@ fn read_user(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> R
 
 fn read_success_codes(unit: &Unit, draft: &mut JobDraft) -> Vec<i32> {
     let mut codes = Vec::new();
-    for word in unit
-        .all_values("Service", "SuccessExitStatus")
-        .into_iter()
-        .flat_map(str::split_whitespace)
-    {
-        let mut names = EXIT_CODE_NAMES
-            .iter()
-            .flat_map(|(first, names)| (*first..).zip(names.split(' ')));
+    for word in unit.all_values("Service", "SuccessExitStatus").into_iter().flat_map(str::split_whitespace) {
+        let mut names = EXIT_CODE_NAMES.iter().flat_map(|(first, names)| (*first..).zip(names.split(' ')));
         let named = names.find(|(_, name)| *name == word).map(|(code, _)| code);
         match named.or(word.parse::<u8>().ok().map(i32::from)) {
             Some(code) => codes.extend([0, code]),
@@ -256,11 +223,7 @@ fn read_folder(
     specifiers: Specifiers<'_>,
     lesser_user: Option<&str>,
 ) -> Result<(Option<String>, Vec<String>), String> {
-    let default = if specifiers.manager == Manager::System {
-        "/"
-    } else {
-        "~"
-    };
+    let default = if specifiers.manager == Manager::System { "/" } else { "~" };
     let given = unit.last_value("Service", "WorkingDirectory").unwrap_or(default);
     let (dir, root) = (specifiers.expand(given.trim_start_matches('-'))?, Some("/".to_owned()));
     Ok(match lesser_user {

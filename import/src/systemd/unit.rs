@@ -46,16 +46,14 @@ impl<'a> Manager<'a> {
     fn of_file(file: &'a File) -> Result<Self, String> {
         match (file.owner.as_deref(), Self::of(&file.path), file.is_of_system) {
             (Some(owner), ..) => Ok(Self::User(Some(owner))),
-            (_, Some(Self::User(_)), true) => Err(format!(
-                "--system: {} is the unit of a user, who could name any other",
-                file.path
-            )),
+            (_, Some(Self::User(_)), true) => {
+                Err(format!("--system: {} is the unit of a user, who could name any other", file.path))
+            }
             (_, Some(manager), _) => Ok(manager),
             (_, None, true) => Ok(Self::System),
-            (_, None, false) => Err(format!(
-                "{}: its path does not say whose unit it is; give --user NAME, or --system",
-                file.path
-            )),
+            (_, None, false) => {
+                Err(format!("{}: its path does not say whose unit it is; give --user NAME, or --system", file.path))
+            }
         }
     }
 }
@@ -108,22 +106,14 @@ impl<'a> Units<'a> {
         }
         let of_manager = |manager: Manager<'a>| {
             let is_own = |of: Manager<'_>| of == manager || (of == Manager::User(None) && manager != Manager::System);
-            Self::new(
-                manager,
-                files.iter().filter(|(of, _)| is_own(*of)).map(|(_, file)| *file),
-            )
+            Self::new(manager, files.iter().filter(|(of, _)| is_own(*of)).map(|(_, file)| *file))
         };
         Ok(managers.into_iter().map(of_manager).collect())
     }
 
     fn new(manager: Manager<'a>, files: impl Iterator<Item = &'a File>) -> Self {
-        let mut units = Self {
-            manager,
-            files: BTreeMap::new(),
-            folders: BTreeMap::new(),
-            links: BTreeMap::new(),
-            refused: None,
-        };
+        let mut units =
+            Self { manager, files: BTreeMap::new(), folders: BTreeMap::new(), links: BTreeMap::new(), refused: None };
         for file in files {
             units.refused = units.refused.or(file.refusal.is_some().then_some(file));
             let is_link = is_unit_link(&file.path);
@@ -140,11 +130,7 @@ impl<'a> Units<'a> {
 
     /// Returns the names and paths of all timers. A template counts only if it has no instance.
     pub(super) fn timers(&self) -> BTreeMap<&'a str, &'a str> {
-        let names = self
-            .files
-            .keys()
-            .chain(self.links.keys())
-            .filter(|name| name.ends_with(".timer"));
+        let names = self.files.keys().chain(self.links.keys()).filter(|name| name.ends_with(".timer"));
         let mut timers = BTreeMap::new();
         for name in names {
             let file = self.find(name).and_then(|files| files.first()).or(self.links.get(name));
@@ -162,9 +148,7 @@ impl<'a> Units<'a> {
 
     /// Returns the files of a unit, or those of its template.
     fn find(&self, name: &str) -> Option<&Vec<&'a File>> {
-        self.files
-            .get(name)
-            .or_else(|| self.files.get(template_name(name)?.as_str()))
+        self.files.get(name).or_else(|| self.files.get(template_name(name)?.as_str()))
     }
 
     /// Reads a unit with its drop-ins.
@@ -176,46 +160,29 @@ impl<'a> Units<'a> {
         }
         let names = drop_in_names(name);
         let in_folders = |ending: &'static str| {
-            let files = names
-                .iter()
-                .map(move |name| self.folders.get(format!("{name}.{ending}").as_str()));
+            let files = names.iter().map(move |name| self.folders.get(format!("{name}.{ending}").as_str()));
             files.flatten().flatten()
         };
         // Of drop-ins with the same name, one counts: that for all units last, then by search path, then the most specific one.
         let mut drop_ins: Vec<&&File> = in_folders("d").collect();
-        drop_ins.sort_by_key(|file| {
-            (
-                file.name(),
-                matches!(file.folder(), "service.d" | "timer.d"),
-                search_rank(file),
-            )
-        });
+        drop_ins.sort_by_key(|file| (file.name(), matches!(file.folder(), "service.d" | "timer.d"), search_rank(file)));
         drop_ins.dedup_by_key(|file| file.name());
         let bytes = file.text.len() + drop_ins.iter().map(|file| file.text.len()).sum::<usize>();
         if self.manager != Manager::System && bytes > USER_UNIT_BYTES_MAX {
             return Err(format!("has more than {USER_UNIT_BYTES_MAX} bytes with its drop-ins"));
         }
         let mut unit = Unit::read(file);
-        let rivals = files
-            .iter()
-            .filter(|other| search_rank(other) == search_rank(file) && other.text != file.text);
-        unit.others
-            .extend(rivals.map(|other| format!("{}, another file with the same name", other.path)));
+        let rivals = files.iter().filter(|other| search_rank(other) == search_rank(file) && other.text != file.text);
+        unit.others.extend(rivals.map(|other| format!("{}, another file with the same name", other.path)));
         for file in drop_ins {
             let drop_in = Unit::read(file);
             unit.lines.extend(drop_in.lines);
             unit.others.extend(drop_in.others);
         }
-        let links = in_folders("wants")
-            .chain(in_folders("requires"))
-            .chain(in_folders("upholds"));
-        unit.others
-            .extend(links.map(|link| format!("{}/{}", link.folder(), link.name())));
+        let links = in_folders("wants").chain(in_folders("requires")).chain(in_folders("upholds"));
+        unit.others.extend(links.map(|link| format!("{}/{}", link.folder(), link.name())));
         // An alias is a link, so it has the same text. Drop-ins of all names count there.
-        let aliases = self
-            .files
-            .iter()
-            .filter(|(other, files)| **other != file.name() && files[0].text == file.text);
+        let aliases = self.files.iter().filter(|(other, files)| **other != file.name() && files[0].text == file.text);
         let of_aliases = aliases.filter_map(|(alias, _)| self.folders.get(format!("{alias}.d").as_str()));
         for file in of_aliases.flatten() {
             if file.text.contains("User") {
@@ -272,9 +239,7 @@ impl Unit {
                 section = name.to_owned();
             } else if let Some((name, value)) = line.split_once('=') {
                 let name = name.trim();
-                let is_inert = INERT_SETTINGS
-                    .iter()
-                    .any(|(of, names)| *of == section && names.contains(&name));
+                let is_inert = INERT_SETTINGS.iter().any(|(of, names)| *of == section && names.contains(&name));
                 lines.push(Line {
                     section: section.clone(),
                     name: name.to_owned(),
@@ -307,10 +272,7 @@ impl Unit {
     }
 
     pub(super) fn all_values(&self, section: &str, name: &str) -> Vec<&str> {
-        self.entries(section, &[name])
-            .into_iter()
-            .map(|(_, value)| value)
-            .collect()
+        self.entries(section, &[name]).into_iter().map(|(_, value)| value).collect()
     }
 
     pub(super) fn last_value(&self, section: &str, name: &str) -> Option<&str> {
@@ -352,22 +314,17 @@ impl Unit {
 
     /// Whether a setting has a value. It does not become understood.
     pub(super) fn has(&self, section: &str, name: &str) -> bool {
-        self.lines(section, &[name])
-            .pop()
-            .is_some_and(|line| !line.value.is_empty())
+        self.lines(section, &[name]).pop().is_some_and(|line| !line.value.is_empty())
     }
 
     /// Returns all that was not understood. Sections other than `[Unit]` and the main one are named.
     pub(super) fn unread_lines(&self, main_section: &str) -> Vec<String> {
         let unread = self.lines.iter().filter(|line| !line.is_understood.get());
-        let unread = unread.map(
-            |Line {
-                 section, name, value, ..
-             }| match section == "Unit" || section == main_section {
+        let unread =
+            unread.map(|Line { section, name, value, .. }| match section == "Unit" || section == main_section {
                 true => format!("{name}={value}"),
                 false => format!("[{section}] {name}={value}"),
-            },
-        );
+            });
         unread.chain(self.others.iter().cloned()).collect()
     }
 }

@@ -82,13 +82,7 @@ pub(super) async fn plan_definition_change(
         Some(ended) if has_ended_but_has_live_parents(&ended, &wanted.spec, is_parent_alive) => {
             let task = TaskRef::Id(ended.id);
             let dequeue = asked.to_proposal_item(Command::Dequeue { task, kill: false });
-            (
-                vec![CommandWithOrigin {
-                    request: None,
-                    ..dequeue
-                }],
-                None,
-            )
+            (vec![CommandWithOrigin { request: None, ..dequeue }], None)
         }
         stored => (Vec::new(), stored),
     };
@@ -101,17 +95,11 @@ pub(super) async fn plan_definition_change(
         _ if changed.is_empty() => ApplyResult::Unchanged,
         _ => ApplyResult::Updated,
     };
-    if let Command::Submit { spec, .. }
-    | Command::Update {
-        spec, next: Some(_), ..
-    } = &mut command
-    {
+    if let Command::Submit { spec, .. } | Command::Update { spec, next: Some(_), .. } = &mut command {
         drop_parents_not_yet_created(spec, call);
     }
     if let Command::Submit { policy, .. } | Command::Update { policy, .. } = &mut command {
-        policy
-            .needs
-            .retain(|name| !(call.dry_run && call.created_before.contains(name)));
+        policy.needs.retain(|name| !(call.dry_run && call.created_before.contains(name)));
     }
     items.push(asked.to_proposal_item(command));
     Ok(ApplyPlan { result, changed, items })
@@ -127,19 +115,12 @@ async fn load_requested_and_stored_task(
     let definition = call.definition.clone();
     let definition = definition
         .ok_or_else(|| status::invalid_field("definition", "is absent; expected a spec, a document or a patch"))?;
-    let target = call
-        .task
-        .clone()
-        .map(|task| from_wire::task_ref(Some(task)))
-        .transpose()?;
+    let target = call.task.clone().map(|task| from_wire::task_ref(Some(task))).transpose()?;
     let patched_task = match (&definition, &target) {
         (Definition::Patch(_), Some(target)) => Some(load_task(api, caller, target)?),
         _ => None,
     };
-    let (zones, base) = (
-        api.zones.clone(),
-        patched_task.as_ref().map(|seen| seen.task.spec.clone()),
-    );
+    let (zones, base) = (api.zones.clone(), patched_task.as_ref().map(|seen| seen.task.spec.clone()));
     let read = move || match (definition, base) {
         (Definition::Spec(spec), _) => Task::from_message(spec, now),
         (Definition::Document(document), _) => {
@@ -180,12 +161,7 @@ fn exclude_unique_tasks(
     // It keeps its name only until another task asks for it.
     let has_freed_name =
         |stored: &TaskSnapshot| stored.status.policy.if_exists.is_some() && stored.status.state.is_ended();
-    let is_by_id = matches!(
-        call.task,
-        Some(v1::TaskRef {
-            by: Some(v1::task_ref::By::Id(_))
-        })
-    );
+    let is_by_id = matches!(call.task, Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(_)) }));
     match stored.filter(|stored| is_by_id || !has_freed_name(stored)) {
         // The dry run of a `Submit`.
         _ if is_unique && call.dry_run && call.generation == Some(0) => Ok(None),
@@ -219,10 +195,7 @@ fn has_ended_but_has_live_parents(
     wanted: &TaskSpec,
     is_alive: impl Fn(&TaskRef) -> bool,
 ) -> bool {
-    let Schedule::After {
-        parents, each: true, ..
-    } = &wanted.schedule
-    else {
+    let Schedule::After { parents, each: true, .. } = &wanted.schedule else {
         return false;
     };
     let state = stored.status.state;
@@ -258,15 +231,8 @@ async fn submit_command(
     now: Timestamp,
 ) -> Result<Command, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let (basis, asked) = (
-        submit::SubmitContext::new(api, caller, api.replica.view(), now),
-        asked.clone(),
-    );
-    let request = v1::SubmitRequest {
-        task: Some(wanted.to_message()),
-        late_ok: wanted.late_ok,
-        ..Default::default()
-    };
+    let (basis, asked) = (submit::SubmitContext::new(api, caller, api.replica.view(), now), asked.clone());
+    let request = v1::SubmitRequest { task: Some(wanted.to_message()), late_ok: wanted.late_ok, ..Default::default() };
     let work = move || basis.build_submit_command(&mut CalendarCache::default(), &asked, request);
     Ok(api.auth.effort.run(caller.principal, work).await??)
 }
@@ -313,13 +279,7 @@ async fn build_apply_reply(
     is_created: bool,
     changed: Vec<String>,
 ) -> Result<ApplyReply, ApiError> {
-    let Reply::Task {
-        id,
-        generation,
-        unchanged,
-        ..
-    } = *reply
-    else {
+    let Reply::Task { id, generation, unchanged, .. } = *reply else {
         return Err(key_reused_error());
     };
     let result = match (is_created, unchanged) {
@@ -332,18 +292,8 @@ async fn build_apply_reply(
     let read = move || reads::read_task_with_next_occurrence(&view, &zones, &access, id);
     // The change was made, even if the task is gone by now.
     let task = api.auth.effort.run(caller.principal, read).await?;
-    let task = task.unwrap_or_else(|_| v1::Task {
-        id: id.0,
-        generation,
-        ..Default::default()
-    });
-    Ok(ApplyReply {
-        result: result.into(),
-        task: Some(task),
-        generation,
-        changed,
-        warnings,
-    })
+    let task = task.unwrap_or_else(|_| v1::Task { id: id.0, generation, ..Default::default() });
+    Ok(ApplyReply { result: result.into(), task: Some(task), generation, changed, warnings })
 }
 
 async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
@@ -362,13 +312,7 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timest
     if result == ApplyResult::Created {
         task.id = 0;
     }
-    Ok(ApplyReply {
-        result: result.into(),
-        generation: task.generation,
-        task: Some(task),
-        changed,
-        warnings,
-    })
+    Ok(ApplyReply { result: result.into(), generation: task.generation, task: Some(task), changed, warnings })
 }
 
 /// Applies items without their request keys, and returns the reply to the last one.
@@ -377,16 +321,9 @@ pub(super) fn apply_to_staged_tables(
     now: Timestamp,
     items: Vec<CommandWithOrigin>,
 ) -> Result<Reply, ApiError> {
-    let items = items
-        .into_iter()
-        .map(|item| CommandWithOrigin { request: None, ..item })
-        .collect();
+    let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
     // Any position will do: it only names attempts and lines of the audit log.
-    let outcomes = apply_entry(
-        tables,
-        LogPosition { index: 1, term: 0 },
-        &Entry { term: 0, now, items },
-    );
+    let outcomes = apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
         Some(reply) => Ok(reply?),
         None => Err(status::internal_error("a dry run without a command").into()),

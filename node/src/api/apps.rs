@@ -46,9 +46,7 @@ pub(super) async fn apply_app(
     let mut tries = 1..TRIES_ON_CONFLICT_MAX;
     loop {
         reads::read_barrier(api).await?;
-        caller
-            .authorize(&api.replica.view(), Call::ApplyApp)?
-            .check_namespace(&call.namespace)?;
+        caller.authorize(&api.replica.view(), Call::ApplyApp)?.check_namespace(&call.namespace)?;
         let now = api.leader_time().await?;
         let (reply, items) = plan_changes(api, caller, &call, &names, now).await?;
         if items.is_empty() {
@@ -56,18 +54,13 @@ pub(super) async fn apply_app(
         }
         let waiting_for = find_workers_of_other_versions(&api.replica.view(), &call).or_stop();
         if !waiting_for.is_empty() {
-            return Ok(ApplyAppReply {
-                waiting_for,
-                ..ApplyAppReply::default()
-            });
+            return Ok(ApplyAppReply { waiting_for, ..ApplyAppReply::default() });
         }
         match rehearse_and_propose(api, caller, items, now).await {
             // Another replica may have been faster. The next plan decides.
             Err(ApiError(status))
-                if matches!(
-                    status.code(),
-                    Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition
-                ) && tries.next().is_some() => {}
+                if matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition)
+                    && tries.next().is_some() => {}
             outcome => return outcome.map(|()| reply),
         }
     }
@@ -79,18 +72,12 @@ fn check_and_label_tasks(call: &mut ApplyAppRequest) -> Result<BTreeSet<String>,
     validate::validate_name("app", &call.app)?;
     validate::validate_name("version", &call.version)?;
     if call.tasks.len() > SUBMIT_MANY_ITEMS_MAX {
-        return Err(Rejection::invalid(
-            "tasks",
-            format!("expected at most {SUBMIT_MANY_ITEMS_MAX}"),
-        ));
+        return Err(Rejection::invalid("tasks", format!("expected at most {SUBMIT_MANY_ITEMS_MAX}")));
     }
     let (prefix, mut names) = (format!("{}.", call.app), BTreeSet::new());
     for (index, task) in call.tasks.iter_mut().enumerate() {
         let invalid = |field: &str, expected: &str| {
-            Err(Rejection::invalid(
-                format!("[{index}].{field}"),
-                format!("expected {expected}"),
-            ))
+            Err(Rejection::invalid(format!("[{index}].{field}"), format!("expected {expected}")))
         };
         if !task.name().starts_with(&prefix) || !names.insert(task.name().to_owned()) {
             return invalid("name", &format!("a name of its own that begins with {prefix:?}"));
@@ -115,16 +102,9 @@ async fn plan_changes(
     names: &BTreeSet<String>,
     now: Timestamp,
 ) -> Result<(ApplyAppReply, Vec<CommandWithOrigin>), ApiError> {
-    let (asked, mut reply, mut items) = (
-        RequestContext::without_key(caller),
-        ApplyAppReply::default(),
-        Vec::new(),
-    );
+    let (asked, mut reply, mut items) = (RequestContext::without_key(caller), ApplyAppReply::default(), Vec::new());
     for task in &call.tasks {
-        let request = ApplyRequest {
-            definition: Some(Definition::Spec(task.clone())),
-            ..ApplyRequest::default()
-        };
+        let request = ApplyRequest { definition: Some(Definition::Spec(task.clone())), ..ApplyRequest::default() };
         let plan = plan_definition_change(api, caller, &asked, &request, now).await?;
         match plan.result {
             ApplyResult::Created => reply.created.push(task.name().to_owned()),
@@ -136,15 +116,10 @@ async fn plan_changes(
     let view = api.replica.view();
     // During a shutdown, each call would add the same operations to the spool.
     if state::read_counters_and_flags(&view).or_stop().shutdown.is_none() {
-        for (id, name) in find_stored_tasks(&view, call)
-            .or_stop()?
-            .into_iter()
-            .filter(|(_, name)| !names.contains(name))
+        for (id, name) in
+            find_stored_tasks(&view, call).or_stop()?.into_iter().filter(|(_, name)| !names.contains(name))
         {
-            items.push(asked.to_proposal_item(Command::Dequeue {
-                task: TaskRef::Id(id),
-                kill: false,
-            }));
+            items.push(asked.to_proposal_item(Command::Dequeue { task: TaskRef::Id(id), kill: false }));
             reply.dequeued.push(name);
         }
     }
@@ -179,16 +154,10 @@ fn find_workers_of_other_versions(view: &impl View, call: &ApplyAppRequest) -> R
     let is_other = |session: &Session| {
         !session.closing
             && session.labels.get(APP_LABEL) == Some(&call.app)
-            && session
-                .labels
-                .get(VERSION_LABEL)
-                .is_some_and(|version| *version != call.version)
+            && session.labels.get(VERSION_LABEL).is_some_and(|version| *version != call.version)
     };
     let mut others = Vec::new();
-    for (_, session) in state::sessions(view)?
-        .into_iter()
-        .filter(|(_, session)| is_other(session))
-    {
+    for (_, session) in state::sessions(view)?.into_iter().filter(|(_, session)| is_other(session)) {
         let allowed = Access::read(view, session.principal)?
             .and_then(|access| access.check_call(Call::ApplyApp, Some(&call.namespace)));
         others.extend(allowed.ok().map(|()| session.worker));
@@ -207,9 +176,7 @@ async fn rehearse_and_propose(
     let (view, copies) = (api.replica.view(), items.clone());
     let rehearse = move || {
         let mut tables = StagedView::new(&view);
-        copies
-            .into_iter()
-            .try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
+        copies.into_iter().try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
     };
     api.auth.effort.run(caller.principal, rehearse).await??;
     let outcomes: Result<Vec<_>, ProposeError> = api.propose(origin::current(), items).await.into_iter().collect();

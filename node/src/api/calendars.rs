@@ -53,10 +53,8 @@ pub(super) async fn set(
         }
         FetchedCalendar { calendar, warnings } = fetch_source(api, caller, &namespace, (calendar, *source)).await?;
     }
-    ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Rejection::Invalid {
-        field: "calendar.zone".into(),
-        problem: e.to_string(),
-    })?;
+    ClosedTimes::compile(&calendar, &*api.zones)
+        .map_err(|e| Rejection::Invalid { field: "calendar.zone".into(), problem: e.to_string() })?;
     let command = Command::SetCalendar {
         namespace: namespace.clone(),
         name: name.clone(),
@@ -123,11 +121,7 @@ fn visible_source(
     let source = calendar.source.as_deref()?;
     let key = Key::SourceStatus(namespace, name);
     let status: Option<SourceStatus> = read_record(view, &key, Kind::SourceStatus).or_stop();
-    Some(redact::redact_source(
-        access,
-        namespace,
-        to_wire::calendar_source(source, status.as_ref()),
-    ))
+    Some(redact::redact_source(access, namespace, to_wire::calendar_source(source, status.as_ref())))
 }
 
 pub(super) async fn delete(
@@ -137,11 +131,7 @@ pub(super) async fn delete(
 ) -> Result<DeleteCalendarReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
-    let command = Command::DeleteCalendar {
-        namespace,
-        name,
-        generation: call.generation,
-    };
+    let command = Command::DeleteCalendar { namespace, name, generation: call.generation };
     propose(api, &asked, command).await?;
     Ok(DeleteCalendarReply {})
 }
@@ -160,22 +150,13 @@ pub(super) async fn get(
     let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
     let (from, to) = Key::calendar_uses_range(&namespace, &name);
-    let users = view
-        .scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX)
-        .or_stop();
+    let users = view.scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX).or_stop();
     let source = visible_source(&view, &access, (&namespace, &name), &calendar.spec);
     Ok(GetCalendarReply {
-        calendar: Some(v1::Calendar {
-            source,
-            ..to_wire::calendar(&calendar.spec)
-        }),
+        calendar: Some(v1::Calendar { source, ..to_wire::calendar(&calendar.spec) }),
         generation: calendar.generation,
         changed_at_unix_ms: calendar.changed_at.as_millis(),
-        used_by: users
-            .iter()
-            .filter_map(|(key, _)| decode_trailing_task_id(key))
-            .map(|id| id.0)
-            .collect(),
+        used_by: users.iter().filter_map(|(key, _)| decode_trailing_task_id(key)).map(|id| id.0).collect(),
     })
 }
 

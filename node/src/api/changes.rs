@@ -56,9 +56,7 @@ pub(super) fn reply_for_repeated_request(
     asked: &RequestContext,
     call: Call,
 ) -> Result<Option<Reply>, ApiError> {
-    Ok(stored_reply(view, asked)
-        .map(|known| known.into_matching_reply(call, asked.content))
-        .transpose()?)
+    Ok(stored_reply(view, asked).map(|known| known.into_matching_reply(call, asked.content)).transpose()?)
 }
 
 pub(super) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
@@ -154,9 +152,7 @@ pub(super) async fn reset_clock(
     };
     tracing::warn!(%to, "state's time set back by an operator");
     propose(api, &asked, Command::ResetClock { to }).await?;
-    Ok(ResetClockReply {
-        now_unix_ms: to.as_millis(),
-    })
+    Ok(ResetClockReply { now_unix_ms: to.as_millis() })
 }
 
 pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, ApiError> {
@@ -183,10 +179,7 @@ pub(super) async fn cancel_all(
 pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let until = call
-        .until_unix_ms
-        .map(|ms| from_wire::instant("until", ms))
-        .transpose()?;
+    let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
     validate::validate_text("note", &call.note)?;
     let note = call.note;
     let reply = propose(api, &asked, Command::Pause { task, until, note }).await?;
@@ -287,12 +280,7 @@ impl TaskSnapshot {
     /// Returns the due occurrences that the task loses to a new schedule that begins with `next`.
     pub(super) fn due_occurrences(&self, zones: &SystemZones, next: NextRun, now: Timestamp) -> Option<DueOccurrences> {
         let recurrence = compile_schedule(&self.task.spec, zones).ok()?;
-        due_before_reschedule(
-            &self.status,
-            &mut Occurrences::new(&recurrence, &self.calendars),
-            next,
-            now,
-        )
+        due_before_reschedule(&self.status, &mut Occurrences::new(&recurrence, &self.calendars), next, now)
     }
 }
 
@@ -304,12 +292,7 @@ pub(super) fn load_task(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Re
     let calendars = CalendarCache::default()
         .get_or_compile(view, &*api.zones, &status.namespace, &status.bounds.calendars)
         .or_stop();
-    Ok(TaskSnapshot {
-        id,
-        task,
-        status,
-        calendars,
-    })
+    Ok(TaskSnapshot { id, task, status, calendars })
 }
 
 /// Computes and proposes a change. Retries if the task changed meanwhile. A repeated call computes nothing.
@@ -345,9 +328,8 @@ pub(super) async fn reschedule_task(
 ) -> Result<TaskReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let start = call
-        .start
-        .ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
+    let start =
+        call.start.ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
     let reply = propose_with_retry(
         api,
@@ -382,33 +364,14 @@ fn build_move_command(
     late_ok: bool,
     now: Timestamp,
 ) -> Result<Command, Rejection> {
-    let TaskSnapshot {
-        id,
-        mut task,
-        status,
-        calendars,
-    } = seen.clone();
+    let TaskSnapshot { id, mut task, status, calendars } = seen.clone();
     let schedule = match task.spec.schedule {
         Schedule::Now | Schedule::At(_) | Schedule::In { .. } | Schedule::After { each: false, .. } => Schedule::At(at),
         Schedule::Before { before_ms, .. } => Schedule::Before { event: at, before_ms },
         Schedule::Every { every_ms, .. } => Schedule::Every { every_ms, anchor: at },
-        Schedule::Rrule {
-            rules,
-            rdates,
-            exdates,
-            zone,
-            dst,
-            ..
-        } => {
+        Schedule::Rrule { rules, rdates, exdates, zone, dst, .. } => {
             let dtstart = from_wire::floor_to_second(at);
-            Schedule::Rrule {
-                rules,
-                dtstart,
-                rdates,
-                exdates,
-                zone,
-                dst,
-            }
+            Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst }
         }
         Schedule::Cron { .. } | Schedule::Manual | Schedule::After { each: true, .. } => {
             return Err(Rejection::invalid(
@@ -425,48 +388,27 @@ fn build_move_command(
     let occurrences = Occurrences::new(&recurrence, &calendars);
     let next = first_run(&schedule, &occurrences, &status.policy, late_ok, now)?;
     let generation = pinned.unwrap_or(status.generation);
-    Ok(Command::Move {
-        task: TaskRef::Id(id),
-        generation,
-        schedule,
-        next,
-        due: seen.due_occurrences(zones, next, now),
-    })
+    Ok(Command::Move { task: TaskRef::Id(id), generation, schedule, next, due: seen.due_occurrences(zones, next, now) })
 }
 
 pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    propose_with_retry(
-        api,
-        (caller, &asked),
-        task,
-        (Call::Resume, false),
-        task_reply,
-        |zones, seen, now| {
-            let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
-                Ok(recurrence) => {
-                    let mut due = Occurrences::new(&recurrence, &seen.calendars);
-                    let next = run_time_on_resume(&due, now);
-                    (next, missed_during_pause(&seen.status, &mut due, now))
-                }
-                // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
-                Err(_) => {
-                    let gave_up = NextRun::GaveUp {
-                        retry_at: now,
-                        searched_until: now,
-                    };
-                    (gave_up, None)
-                }
-            };
-            Ok(Command::Resume {
-                task: TaskRef::Id(seen.id),
-                generation: seen.status.generation,
-                next,
-                paused,
-            })
-        },
-    )
+    propose_with_retry(api, (caller, &asked), task, (Call::Resume, false), task_reply, |zones, seen, now| {
+        let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
+            Ok(recurrence) => {
+                let mut due = Occurrences::new(&recurrence, &seen.calendars);
+                let next = run_time_on_resume(&due, now);
+                (next, missed_during_pause(&seen.status, &mut due, now))
+            }
+            // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
+            Err(_) => {
+                let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
+                (gave_up, None)
+            }
+        };
+        Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
+    })
     .await
 }
 

@@ -31,11 +31,7 @@ pub(super) async fn set(
     let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
     let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
     let endpoint = check_endpoint(api, &address, format).map_err(|problem| Rejection::invalid("address", problem))?;
-    let new = NewSecret {
-        namespace: ADDRESS_NAMESPACE.to_owned(),
-        name: call.name,
-        value: address.into(),
-    };
+    let new = NewSecret { namespace: ADDRESS_NAMESPACE.to_owned(), name: call.name, value: address.into() };
     let change = |version, address| AccessChange::SetChannel {
         name: new.name.clone(),
         format: endpoint.format,
@@ -78,10 +74,7 @@ pub(super) async fn test(
     let access = caller.authorize(&api.replica.view(), Call::TestChannel)?;
     let channel = find(&api.replica.view(), &call.name)?;
     let answer = send_test(api, &channel, &access.name).await;
-    Ok(v1::TestChannelReply {
-        accepted: answer.is_ok(),
-        answer: answer.unwrap_or_else(|refusal| refusal),
-    })
+    Ok(v1::TestChannelReply { accepted: answer.is_ok(), answer: answer.unwrap_or_else(|refusal| refusal) })
 }
 
 pub(super) async fn list(
@@ -93,16 +86,12 @@ pub(super) async fn list(
     let view = api.replica.view();
     caller.authorize(&view, Call::ListChannels)?;
     let channels = Channel::read_all(&view).or_stop().into_iter();
-    Ok(v1::ListChannelsReply {
-        channels: channels.map(|channel| to_wire(&view, channel)).collect(),
-    })
+    Ok(v1::ListChannelsReply { channels: channels.map(|channel| to_wire(&view, channel)).collect() })
 }
 
 fn find(view: &impl View, name: &str) -> Result<Channel, ApiError> {
     check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
-    Ok(Channel::read(view, name)
-        .or_stop()
-        .ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
+    Ok(Channel::read(view, name).or_stop().ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
 }
 
 fn to_wire(view: &impl View, channel: Channel) -> v1::Channel {

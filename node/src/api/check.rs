@@ -67,17 +67,13 @@ pub(super) async fn check_cluster(
             check_disk(api, &mut findings);
             let mut reply = reply.into_inner();
             reply.findings.extend(findings.0);
-            reply
-                .findings
-                .sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+            reply.findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
             return Ok(reply);
         }
         let text = "the leader did not answer a check";
         findings.error("quorum", text.to_owned(), "see the leader's log; try again");
     } else if is_forwarded(metadata) && !api.replica.watch_role().borrow().leading {
-        return Err(status::from_propose_error(&sched_raft::ProposeError::NotLeader {
-            leader: None,
-        }));
+        return Err(status::from_propose_error(&sched_raft::ProposeError::NotLeader { leader: None }));
     }
     check_quorum(api, &mut findings).await;
     wait_for_member_contact(api).await;
@@ -112,17 +108,9 @@ pub(super) async fn check_cluster(
     let meta = state::read_counters_and_flags(&api.replica.view()).or_stop();
     let kept = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
     let nodes = api.replica.members().len();
-    let counts = format!(
-        "{} tasks, {kept} runs, {} operations in the spool, ",
-        meta.tasks,
-        meta.spool_len()
-    );
+    let counts = format!("{} tasks, {kept} runs, {} operations in the spool, ", meta.tasks, meta.spool_len());
     let summary = format!("{}{nodes} nodes", if sees_all { counts.as_str() } else { "" });
-    Ok(CheckReply {
-        findings: findings.0,
-        summary,
-        complete,
-    })
+    Ok(CheckReply { findings: findings.0, summary, complete })
 }
 
 #[derive(Default)]
@@ -130,12 +118,7 @@ struct Findings(Vec<Finding>);
 
 impl Findings {
     fn add(&mut self, severity: Severity, area: &str, text: String, advice: &str) {
-        let finding = Finding {
-            severity: severity.into(),
-            area: area.into(),
-            text,
-            advice: advice.into(),
-        };
+        let finding = Finding { severity: severity.into(), area: area.into(), text, advice: advice.into() };
         self.0.push(finding);
     }
 
@@ -222,10 +205,8 @@ fn check_zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
         findings.warn("zones", text, advice);
     }
     if versions.len() > 1 {
-        let text = format!(
-            "the nodes have different time zone data: {}",
-            versions.into_iter().collect::<Vec<_>>().join(", ")
-        );
+        let text =
+            format!("the nodes have different time zone data: {}", versions.into_iter().collect::<Vec<_>>().join(", "));
         let advice =
             "update the package tzdata on all nodes and restart them; `schedcli cluster nodes` shows what each has";
         findings.warn("zones", text, advice);
@@ -248,22 +229,15 @@ async fn check_clock_skew(api: &ApiContext, findings: &mut Findings) {
                 format_approx_duration(ms.unsigned_abs()),
                 describe_skew_direction(ms)
             );
-            let severity = if ms.saturating_abs() > 5 * CLOCK_SKEW_WARNING_MS {
-                Severity::Error
-            } else {
-                Severity::Warning
-            };
+            let severity =
+                if ms.saturating_abs() > 5 * CLOCK_SKEW_WARNING_MS { Severity::Error } else { Severity::Warning };
             findings.add(severity, "clock", text, "use NTP to set the clocks of all nodes");
         }
     }
 }
 
 fn describe_skew_direction(ms: i64) -> &'static str {
-    if ms > 0 {
-        "ahead of leader time"
-    } else {
-        "behind leader time"
-    }
+    if ms > 0 { "ahead of leader time" } else { "behind leader time" }
 }
 
 fn check_disk(api: &ApiContext, findings: &mut Findings) {
@@ -273,11 +247,7 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
         Ok(stat) => {
             let free = stat.f_bavail.saturating_mul(stat.f_frsize);
             let (text, advice) = (
-                format!(
-                    "{path}: {} MiB free, the reserve is {} MiB",
-                    free >> 20,
-                    api.disk.reserve_bytes() >> 20
-                ),
+                format!("{path}: {} MiB free, the reserve is {} MiB", free >> 20, api.disk.reserve_bytes() >> 20),
                 "free disk space: a full disk stops the node, and new work is rejected unless a majority of the voters has its reserve",
             );
             if free < api.disk.reserve_bytes() {
@@ -289,11 +259,7 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
                 findings.warn("disk", format!("{path}: {} inodes free", stat.f_favail), advice);
             }
         }
-        Err(e) => findings.warn(
-            "disk",
-            format!("{path}: free space unknown: {e}"),
-            "check the data folder",
-        ),
+        Err(e) => findings.warn("disk", format!("{path}: free space unknown: {e}"), "check the data folder"),
     }
 }
 
@@ -302,10 +268,7 @@ fn check_other_disks(api: &ApiContext, findings: &mut Findings) {
     let role = api.replica.watch_role().borrow().clone();
     for node in overview::members(api, &role) {
         if node.disk_low && node.id != api.replica.node().0 {
-            let text = format!(
-                "the disk of node {} ({}) has less free than its reserve",
-                node.name, node.id
-            );
+            let text = format!("the disk of node {} ({}) has less free than its reserve", node.name, node.id);
             findings.error("disk", text, "free disk space: a full disk stops the node");
         }
     }
@@ -313,10 +276,7 @@ fn check_other_disks(api: &ApiContext, findings: &mut Findings) {
 
 fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Findings) {
     for (node, fault) in super::workers::worker_faults(api) {
-        let text = format!(
-            "worker {:?} of node {node} takes no runs: {}",
-            fault.worker, fault.reason
-        );
+        let text = format!("worker {:?} of node {node} takes no runs: {}", fault.worker, fault.reason);
         let advice = "follow that advice; `schedcli runs --state lost` lists the runs that need `schedcli resolve`";
         findings.error("workers", text, advice);
     }
@@ -334,21 +294,10 @@ fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Find
 /// Repeats the open problems that a check does not find by itself. Those of tasks are warnings: they are no reason to stop an upgrade.
 fn report_problems((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), StorageFault> {
     let (open, omitted) = problems::read_visible(view, access)?;
-    for problem in open
-        .iter()
-        .filter(|problem| !problems::is_alarm_of(problem, &leader::alarms::KINDS_FOUND_BY_CHECK))
+    for problem in open.iter().filter(|problem| !problems::is_alarm_of(problem, &leader::alarms::KINDS_FOUND_BY_CHECK))
     {
-        let severity = if problem.id.namespace.is_empty() {
-            Severity::Error
-        } else {
-            Severity::Warning
-        };
-        findings.add(
-            severity,
-            problem.id.kind.as_str(),
-            problem.report.sentence(),
-            &problem.report.advice,
-        );
+        let severity = if problem.id.namespace.is_empty() { Severity::Error } else { Severity::Warning };
+        findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice);
     }
     if omitted > 0 {
         findings.warn("problems", format!("{omitted} more problems are open"), "");
@@ -422,9 +371,7 @@ fn check_runs(
         };
         let attempt = run.attempts.last();
         // The start of a prefetched attempt is not known.
-        let since = attempt
-            .filter(|attempt| !attempt.is_prefetched)
-            .map(|attempt| attempt.assigned_at);
+        let since = attempt.filter(|attempt| !attempt.is_prefetched).map(|attempt| attempt.assigned_at);
         let limit = status.policy.time_limit_ms.and_then(|ms| i64::try_from(ms).ok());
         let (Some(since), Some(limit)) = (since, limit) else {
             continue;
@@ -509,10 +456,8 @@ fn check_calendars(
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
         // One use of each calendar is enough. Keys end with the task.
         from = [&key[..key.len().saturating_sub(size_of::<u64>())], &[0xff; 9]].concat();
-        if let Some(status) = decode_trailing_task_id(&key)
-            .map(|id| state::read_task_status(view, id))
-            .transpose()?
-            .flatten()
+        if let Some(status) =
+            decode_trailing_task_id(&key).map(|id| state::read_task_status(view, id)).transpose()?.flatten()
         {
             let names = status.bounds.calendars.into_iter();
             used.extend(names.map(|name| (status.namespace.clone(), name)));
@@ -578,15 +523,9 @@ mod tests {
     #[test]
     fn abandoned_next_run_search_is_reported_as_an_error() {
         let mut cluster = TestState::default();
-        let every = Schedule::Every {
-            every_ms: 1000,
-            anchor: Timestamp::EPOCH,
-        };
+        let every = Schedule::Every { every_ms: 1000, anchor: Timestamp::EPOCH };
         let spec = TaskSpec::new(every, EncodedAction::default());
-        let gave_up = NextRun::GaveUp {
-            retry_at: Timestamp::from_millis(3_600_000),
-            searched_until: Timestamp::EPOCH,
-        };
+        let gave_up = NextRun::GaveUp { retry_at: Timestamp::from_millis(3_600_000), searched_until: Timestamp::EPOCH };
         for first in [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never] {
             cluster.apply(0, submit_command(spec.clone(), Default::default(), first));
         }
@@ -600,9 +539,6 @@ mod tests {
             panic!("{:?}", findings.0);
         };
         assert_eq!(finding.severity(), Severity::Error);
-        assert!(
-            finding.text.contains("task 2 ") && finding.text.contains("01:00:00"),
-            "{finding:?}"
-        );
+        assert!(finding.text.contains("task 2 ") && finding.text.contains("01:00:00"), "{finding:?}");
     }
 }

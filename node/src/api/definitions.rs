@@ -42,15 +42,11 @@ pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRe
     }
     let basis = UpdateContext::read(api, caller, call.spec.as_ref())?;
     let by = asked.clone();
-    let reply = propose_with_retry(
-        api,
-        (caller, &asked),
-        task,
-        (Call::Update, true),
-        task_reply,
-        move |zones, seen, now| basis.build_update_command(zones, seen, &call, &by, now),
-    )
-    .await?;
+    let reply =
+        propose_with_retry(api, (caller, &asked), task, (Call::Update, true), task_reply, move |zones, seen, now| {
+            basis.build_update_command(zones, seen, &call, &by, now)
+        })
+        .await?;
     let warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
     Ok(reads::adjust_reply_for_pause(api, TaskReply { warnings, ..reply }).await?)
 }
@@ -78,9 +74,7 @@ impl UpdateContext {
         Ok(Self {
             defaults: Config::read(&view).or_stop().policy_defaults(),
             rules: NamespaceRules::read(&view, &namespace).or_stop(),
-            calendars: CalendarCache::default()
-                .get_or_compile(&view, &*api.zones, &namespace, names)
-                .or_stop(),
+            calendars: CalendarCache::default().get_or_compile(&view, &*api.zones, &namespace, names).or_stop(),
         })
     }
 
@@ -146,10 +140,9 @@ impl UpdateContext {
 
 /// Keeps the stored start of recurrence rules that do not state one.
 fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpec {
-    if let (Some(v1::schedule::Form::Rrule(rule)), Schedule::Rrule { dtstart, .. }) = (
-        wire.schedule.as_mut().and_then(|schedule| schedule.form.as_mut()),
-        &stored.schedule,
-    ) {
+    if let (Some(v1::schedule::Form::Rrule(rule)), Schedule::Rrule { dtstart, .. }) =
+        (wire.schedule.as_mut().and_then(|schedule| schedule.form.as_mut()), &stored.schedule)
+    {
         rule.dtstart_unix_ms.get_or_insert(dtstart.as_millis());
     }
     wire
@@ -194,35 +187,21 @@ pub(super) async fn delete_history(
 ) -> Result<DeleteHistoryReply, ApiError> {
     let mut asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let before = call
-        .before_unix_ms
-        .map(|ms| from_wire::instant("before", ms))
-        .transpose()?;
+    let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
     let outcomes = outcomes_for_state(call.state)?;
     let before = before.unwrap_or(Timestamp::MAX);
     // Delete ledger lines only together with runs of all outcomes: lines about missed and skipped occurrences have no outcome.
     let mut lines_before = (outcomes.len() == 2).then_some(before);
     let id = reads::resolve_task(&api.replica.view(), &caller.access, &task)?;
-    let mut scan = HistoryScan {
-        task: id,
-        outcomes,
-        before,
-        from: None,
-    };
+    let mut scan = HistoryScan { task: id, outcomes, before, from: None };
     let mut reply = DeleteHistoryReply::default();
     loop {
         let view = api.replica.view();
-        let (runs, kept) = offload(move || scan.next_batch(&view).map(|runs| (runs, scan)))
-            .await?
-            .or_stop();
+        let (runs, kept) = offload(move || scan.next_batch(&view).map(|runs| (runs, scan))).await?.or_stop();
         scan = kept;
         let is_last = scan.outcomes.is_empty();
         if !runs.is_empty() || asked.key.is_some() {
-            let command = Command::DeleteHistory {
-                task: TaskRef::Id(id),
-                runs,
-                lines_before: lines_before.take(),
-            };
+            let command = Command::DeleteHistory { task: TaskRef::Id(id), runs, lines_before: lines_before.take() };
             let done = propose(api, &asked, command).await;
             asked.key = None;
             match done? {
@@ -314,10 +293,7 @@ pub(super) async fn set_config(
 ) -> Result<ConfigReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
-    let command = Command::Configure {
-        set: Box::new(set),
-        unset,
-    };
+    let command = Command::Configure { set: Box::new(set), unset };
     let done = propose(api, &asked, command).await;
     let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
     for param in &call.set {

@@ -41,9 +41,7 @@ pub(super) async fn dispatch(
     request: Request<Body>,
     service: impl FnOnce(Request<Body>) -> BoxFuture<Response<Body>, Infallible>,
 ) -> Response<Body> {
-    let mut response = admit_and_route(api, calls, request, service)
-        .await
-        .unwrap_or_else(Status::into_http);
+    let mut response = admit_and_route(api, calls, request, service).await.unwrap_or_else(Status::into_http);
     if let Some(leader) = api.leader_address()
         && let Ok(value) = HeaderValue::try_from(leader)
     {
@@ -156,11 +154,7 @@ async fn forward(
 
 /// Waits until another node leads.
 async fn wait_for_other_leader(mut roles: watch::Receiver<Role>, address: &str) {
-    let other = |role: &Role| {
-        role.leader
-            .as_ref()
-            .is_some_and(|leader| leader.client_address != address)
-    };
+    let other = |role: &Role| role.leader.as_ref().is_some_and(|leader| leader.client_address != address);
     if roles.wait_for(other).await.is_err() {
         std::future::pending().await
     }

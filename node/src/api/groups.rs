@@ -65,10 +65,7 @@ fn read_page(
             after = key;
         }
     }
-    Ok(ListGroupsReply {
-        groups: page.into_items(),
-        cursor,
-    })
+    Ok(ListGroupsReply { groups: page.into_items(), cursor })
 }
 
 #[cfg(test)]
@@ -83,13 +80,7 @@ mod tests {
     #[test]
     fn groups_are_listed_page_by_page() {
         let mut tables = MemTables::new();
-        let groups = [
-            ("office", "a"),
-            ("shop", "a"),
-            ("shop", "b"),
-            ("shop", "c"),
-            ("work", "a"),
-        ];
+        let groups = [("office", "a"), ("shop", "a"), ("shop", "b"), ("shop", "c"), ("work", "a")];
         for (index, (namespace, group)) in (1..).zip(groups) {
             let spec = TaskSpec {
                 namespace: namespace.to_owned(),

@@ -39,13 +39,7 @@ impl RequestContext {
 
     /// Returns the context of a call whose answer is not remembered.
     pub(super) fn without_key(caller: &Caller) -> Self {
-        Self {
-            principal: caller.principal,
-            address: caller.address,
-            trace: caller.trace,
-            key: None,
-            content: 0,
-        }
+        Self { principal: caller.principal, address: caller.address, trace: caller.trace, key: None, content: 0 }
     }
 
     /// Returns the command as it is proposed.
@@ -73,10 +67,7 @@ mod tests {
         let principal = Principal::Key { epoch: 0 };
         let caller = Caller::from_access(Access::read(&MemTables::new(), principal).unwrap().unwrap());
         let read = |key: &str, kill| {
-            let key = v1::request_key::Key::Caller(v1::CallerKey {
-                namespace: String::new(),
-                key: key.to_owned(),
-            });
+            let key = v1::request_key::Key::Caller(v1::CallerKey { namespace: String::new(), key: key.to_owned() });
             let mut request = v1::DequeueRequest {
                 request: Some(v1::RequestKey { key: Some(key) }),
                 kill,

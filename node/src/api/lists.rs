@@ -38,10 +38,7 @@ pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
     match limit {
         0 => Ok(PAGE_ITEMS_DEFAULT as usize),
         n if n <= PAGE_ITEMS_MAX => Ok(n as usize),
-        n => Err(status::invalid_field(
-            "limit",
-            format!("{n}; expected at most {PAGE_ITEMS_MAX}"),
-        )),
+        n => Err(status::invalid_field("limit", format!("{n}; expected at most {PAGE_ITEMS_MAX}"))),
     }
 }
 
@@ -91,12 +88,7 @@ pub(super) struct Page<T> {
 
 impl<T: prost::Message> Page<T> {
     pub(super) fn new(limit: usize) -> Self {
-        Self {
-            items: Vec::new(),
-            bytes: 0,
-            limit,
-            read: 0,
-        }
+        Self { items: Vec::new(), bytes: 0, limit, read: 0 }
     }
 
     pub(super) fn push(&mut self, item: T) {
@@ -129,11 +121,7 @@ const POSITION_BYTES: usize = 24;
 
 fn decode_cursor(cursor: &str) -> Result<Position, Status> {
     let digits: Option<Vec<u8>> = cursor.chars().map(|c| Some(c.to_digit(16)? as u8)).collect();
-    let position: Vec<u8> = digits
-        .ok_or_else(bad_cursor)?
-        .chunks_exact(2)
-        .map(|pair| pair[0] << 4 | pair[1])
-        .collect();
+    let position: Vec<u8> = digits.ok_or_else(bad_cursor)?.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect();
     match cursor.len() {
         0 => Ok(position),
         len if len == 2 * POSITION_BYTES => Ok(position),
@@ -210,30 +198,14 @@ fn scan_latest_runs(
         false => Vec::new(),
     };
     for (is_wanted, table, (prefix, end)) in [
-        (
-            wants(&[Finished]),
-            Table::Ended,
-            Key::ended_runs_range(RunOutcome::Finished),
-        ),
-        (
-            wants(&[Failed, Terminated]),
-            Table::Ended,
-            Key::ended_runs_range(RunOutcome::Failed),
-        ),
-        (
-            wants(&[Pending, Assigned, Running, Lost]) && !only_held,
-            Table::Running,
-            Key::unfinished_runs_range(),
-        ),
+        (wants(&[Finished]), Table::Ended, Key::ended_runs_range(RunOutcome::Finished)),
+        (wants(&[Failed, Terminated]), Table::Ended, Key::ended_runs_range(RunOutcome::Failed)),
+        (wants(&[Pending, Assigned, Running, Lost]) && !only_held, Table::Running, Key::unfinished_runs_range()),
     ] {
         if !is_wanted {
             continue;
         }
-        let to = if below.is_empty() {
-            end
-        } else {
-            [&prefix, below].concat()
-        };
+        let to = if below.is_empty() { end } else { [&prefix, below].concat() };
         for (key, _) in view.scan_back(table, &[&prefix, oldest].concat(), &to, limit)? {
             let position = key.get(prefix.len()..prefix.len() + POSITION_BYTES);
             let position = position.ok_or_else(|| StorageFault::Inconsistent("key of a run in a list".into()))?;
@@ -252,11 +224,7 @@ fn scan_runs_held_by_worker(
 ) -> Result<Vec<(Position, RunId)>, StorageFault> {
     let (prefix, _) = Key::unfinished_runs_range();
     let mut found = Vec::new();
-    for (from, to) in [
-        Key::running_runs_range(),
-        Key::lost_runs_range(),
-        Key::expanded_runs_range(),
-    ] {
+    for (from, to) in [Key::running_runs_range(), Key::lost_runs_range(), Key::expanded_runs_range()] {
         for (key, _) in view.scan(Table::Running, &from, &to, READS_PER_PAGE_MAX)? {
             let id = decode_run_id(&key)?;
             if let Some(run) = state::read_run(view, id)? {
@@ -283,10 +251,8 @@ pub(super) async fn list_runs(
             _ => return Err(status::invalid_field("states", format!("{number} is not a run state"))),
         }
     }
-    let task = call
-        .task
-        .map(|task| from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e)))
-        .transpose()?;
+    let task =
+        call.task.map(|task| from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))).transpose()?;
     let filter = RunFilter {
         states,
         since: parse_optional_instant("since", call.since_unix_ms)?,
@@ -309,15 +275,8 @@ pub(super) async fn list_runs(
     filter.tasks.check_access(&access, Call::ListRuns)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let parent = filter.parent.map(|id| find_run(&view, &access, id)).transpose()?;
-    if parent
-        .as_ref()
-        .zip(task)
-        .is_some_and(|(parent, task)| parent.id.task != task)
-    {
-        return Err(status::invalid_field(
-            "parent",
-            "is a run of another task; omit the task",
-        ));
+    if parent.as_ref().zip(task).is_some_and(|(parent, task)| parent.id.task != task) {
+        return Err(status::invalid_field("parent", "is a run of another task; omit the task"));
     }
     let term = api.leadership.term();
     let sessions = api.replica.view();
@@ -364,12 +323,7 @@ fn list_children(
     let mut tasks = HashMap::new();
     let of_task = cached_task_info(view, &mut tasks, parent.id.task, &filter.tasks)?;
     let (mut page, mut cursor) = (Page::new(limit), String::new());
-    for number in parent
-        .children
-        .unwrap_or_default()
-        .numbers()
-        .filter(|number| *number >= first)
-    {
+    for number in parent.children.unwrap_or_default().numbers().filter(|number| *number >= first) {
         if page.is_full() {
             cursor = number.to_string();
             break;
@@ -380,10 +334,7 @@ fn list_children(
             page.push(shown);
         }
     }
-    Ok(ListRunsReply {
-        runs: page.items,
-        cursor,
-    })
+    Ok(ListRunsReply { runs: page.items, cursor })
 }
 
 /// Returns runs of one task, in descending order, below a run number. `shown` leaves out those that the caller may not see.
@@ -413,10 +364,7 @@ fn list_task_runs(
             below = id.number;
             page.read += 1;
             let run = state::read_run(view, id)?;
-            if let Some(parent) = run
-                .as_ref()
-                .and_then(Run::parent)
-                .filter(|_| !filter.includes_children())
+            if let Some(parent) = run.as_ref().and_then(Run::parent).filter(|_| !filter.includes_children())
                 && let Some(children) = state::read_run(view, parent)?.and_then(|parent| parent.children)
             {
                 below = children.first;
@@ -433,10 +381,7 @@ fn list_task_runs(
             break;
         }
     }
-    Ok(ListRunsReply {
-        runs: page.items,
-        cursor,
-    })
+    Ok(ListRunsReply { runs: page.items, cursor })
 }
 
 /// Returns runs of all tasks below a position, those due last first. `shown` leaves out those that the caller may not see.
@@ -470,10 +415,7 @@ fn list_all_runs(
             break String::new();
         }
     };
-    Ok(ListRunsReply {
-        runs: page.items,
-        cursor,
-    })
+    Ok(ListRunsReply { runs: page.items, cursor })
 }
 
 /// Returns what runs show of their task, unless the filter leaves it out. Of a deleted task, nothing is known.
@@ -516,10 +458,7 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
     let mut page: Page<v1::SpoolOp> = Page::new(limit);
     for seq in first.max(meta.spool_head)..meta.spool_tail {
         if page.is_full() {
-            return Ok(ShowSpoolReply {
-                ops: page.items,
-                cursor: seq.to_string(),
-            });
+            return Ok(ShowSpoolReply { ops: page.items, cursor: seq.to_string() });
         }
         page.read += 1;
         let Some(op) = state::spool_op(view, seq)? else {
@@ -528,18 +467,13 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
         let spec = state::task(view, op.action.task())?.map(|task| task.spec);
         // The namespace of a deleted task is unknown.
         if spec.as_ref().map_or(access.rights.namespaces.is_any(), |spec| {
-            access
-                .can_access_task(view, &spec.namespace, op.action.task())
-                .or_stop()
+            access.can_access_task(view, &spec.namespace, op.action.task()).or_stop()
         }) {
             let name = spec.and_then(|spec| spec.name);
             page.push(to_wire::spool_op(seq, &op, name.as_deref()));
         }
     }
-    Ok(ShowSpoolReply {
-        ops: page.items,
-        cursor: String::new(),
-    })
+    Ok(ShowSpoolReply { ops: page.items, cursor: String::new() })
 }
 
 #[cfg(test)]
@@ -556,17 +490,11 @@ pub(super) mod tests {
 
     /// Returns a limit that is over as soon as possible.
     pub(in crate::api) fn expired_search_limit() -> SearchLimit {
-        SearchLimit {
-            clock: Arc::default(),
-            until: Duration::ZERO,
-        }
+        SearchLimit { clock: Arc::default(), until: Duration::ZERO }
     }
 
     fn state_filter(states: &[RunState]) -> RunFilter {
-        RunFilter {
-            states: states.to_vec(),
-            ..RunFilter::default()
-        }
+        RunFilter { states: states.to_vec(), ..RunFilter::default() }
     }
 
     /// Shows all runs, as an admin sees them.
@@ -577,10 +505,7 @@ pub(super) mod tests {
     /// Applies a command as an entry of its own.
     pub(crate) fn apply(tables: &mut MemTables, index: u64, second: i64, command: Command) {
         let now = Timestamp::from_millis(second * 1000);
-        for outcome in tables
-            .apply(index, now, vec![CommandWithOrigin::from_leader(command)])
-            .unwrap()
-        {
+        for outcome in tables.apply(index, now, vec![CommandWithOrigin::from_leader(command)]).unwrap() {
             outcome.reply.unwrap();
         }
     }
@@ -598,10 +523,7 @@ pub(super) mod tests {
         Access {
             principal: Principal::Token(1),
             name: "ann".to_owned(),
-            rights: Rights {
-                namespaces,
-                ..Rights::from_role(Role::Viewer)
-            },
+            rights: Rights { namespaces, ..Rights::from_role(Role::Viewer) },
             is_exchange_only: false,
         }
     }
@@ -623,20 +545,9 @@ pub(super) mod tests {
         let commands = [
             submit(spec),
             session_open_command(),
-            Command::Assign {
-                items: vec![AssignItem::new(run, session)],
-            },
-            Command::Grant {
-                run,
-                token: token(3),
-                session,
-                position: None,
-            },
-            Command::SessionExpire {
-                session,
-                bound: token(2),
-                silent_ms: u64::MAX,
-            },
+            Command::Assign { items: vec![AssignItem::new(run, session)] },
+            Command::Grant { run, token: token(3), session, position: None },
+            Command::SessionExpire { session, bound: token(2), silent_ms: u64::MAX },
         ];
         let mut tables = MemTables::new();
         for (index, command) in (1..).zip(commands) {
@@ -698,30 +609,18 @@ pub(super) mod tests {
             "each once, though one has ended meanwhile"
         );
         let at = |second: i64| Some(Timestamp::from_millis(second * 1000));
-        for (since, until, expected) in [
-            (at(20), at(50), &[1, 5, 2][..]),
-            (at(21), None, &[3, 1, 5]),
-            (None, at(20), &[4]),
-            (at(50), at(20), &[]),
-        ] {
-            let filter = RunFilter {
-                since,
-                until,
-                ..RunFilter::default()
-            };
+        for (since, until, expected) in
+            [(at(20), at(50), &[1, 5, 2][..]), (at(21), None, &[3, 1, 5]), (None, at(20), &[4]), (at(50), at(20), &[])]
+        {
+            let filter = RunFilter { since, until, ..RunFilter::default() };
             let below = until.map(position_at).unwrap_or_default();
-            let runs = list_all_runs(&tables, &filter, below, 10, show_unredacted)
-                .unwrap()
-                .runs;
+            let runs = list_all_runs(&tables, &filter, below, 10, show_unredacted).unwrap().runs;
             let tasks: Vec<_> = runs.iter().map(|run| run.id.unwrap().task).collect();
             assert_eq!(tasks, expected, "{since:?} {until:?}");
         }
         assert_eq!(list_all_pages(&mut tables, &[RunState::Pending], None), [3, 1, 4]);
         assert_eq!(list_all_pages(&mut tables, &[RunState::Terminated], None), [5, 2]);
-        assert_eq!(
-            list_all_pages(&mut tables, &[RunState::Running, RunState::Lost], None),
-            [0; 0]
-        );
+        assert_eq!(list_all_pages(&mut tables, &[RunState::Running, RunState::Lost], None), [0; 0]);
     }
 
     #[test]

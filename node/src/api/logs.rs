@@ -52,10 +52,7 @@ pub(super) async fn stream_attempt_output(
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
     let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
     if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {
-        return Err(status::invalid_field(
-            "tail",
-            format!("{tail}; expected at most {TAIL_BYTES_MAX}"),
-        ));
+        return Err(status::invalid_field("tail", format!("{tail}; expected at most {TAIL_BYTES_MAX}")));
     }
     read_barrier(&api).await?;
     let view = api.replica.view();
@@ -69,23 +66,13 @@ pub(super) async fn stream_attempt_output(
         return Err(status::invalid_field("run", problem));
     }
     if call.attempt > run.attempts_count {
-        let text = format!(
-            "attempt {} of run {id}, which has had {}",
-            call.attempt, run.attempts_count
-        );
+        let text = format!("attempt {} of run {id}, which has had {}", call.attempt, run.attempts_count);
         return Err(status::not_found(text));
     }
     let (tx, rx) = mpsc::channel(BUFFERED_CHUNKS_MAX);
     tokio::spawn(async move {
         let _held = permit;
-        let reader = Reader {
-            api,
-            access,
-            id,
-            attempt: call.attempt,
-            follow: call.follow,
-            tx: tx.clone(),
-        };
+        let reader = Reader { api, access, id, attempt: call.attempt, follow: call.follow, tx: tx.clone() };
         let read = async {
             match call.tail {
                 Some(tail) => reader.send_tail(tail).await,
@@ -184,9 +171,7 @@ impl Reader {
                     }
                 }
                 OutputPiece::Record { output, tail_only } => {
-                    let from = output
-                        .len()
-                        .saturating_sub(usize::try_from(bytes).unwrap_or(usize::MAX));
+                    let from = output.len().saturating_sub(usize::try_from(bytes).unwrap_or(usize::MAX));
                     let offset = if tail_only { 0 } else { from as u64 };
                     return self.send(attempt, offset, output.slice(from..), true, tail_only).await;
                 }
@@ -200,11 +185,7 @@ impl Reader {
         while let Some(chunk) = kept.pop_front() {
             self.forward(attempt, chunk, ended && kept.is_empty()).await;
         }
-        if ended {
-            Ok(())
-        } else {
-            self.send_from_offset(offset).await
-        }
+        if ended { Ok(()) } else { self.send_from_offset(offset).await }
     }
 
     /// Passes a worker's chunk on to the reader.
@@ -300,14 +281,10 @@ impl Reader {
 
     fn unreachable_error(&self, run: &Run, attempt: u32) -> Status {
         let text = match find_attempt(run, attempt) {
-            Some(Attempt { worker, .. }) => format!(
-                "worker {worker:?}, which has the output of run {}, does not answer",
-                self.id
-            ),
-            None => format!(
-                "attempt {attempt} of run {} is too old: its worker is no longer known",
-                self.id
-            ),
+            Some(Attempt { worker, .. }) => {
+                format!("worker {worker:?}, which has the output of run {}, does not answer", self.id)
+            }
+            None => format!("attempt {attempt} of run {} is too old: its worker is no longer known", self.id),
         };
         status::failure(FailureKind::WorkerUnreachable, text)
     }
@@ -330,9 +307,7 @@ impl Reader {
     ) -> Result<OutputChunk, OutputError> {
         let session = find_session_with_output(&self.api.replica.view(), run, attempt);
         let term = self.api.leadership.term().ok_or(OutputError::Unreachable)?;
-        let link = session
-            .and_then(|id| term.registry.session_link(id))
-            .ok_or(OutputError::Unreachable)?;
+        let link = session.and_then(|id| term.registry.session_link(id)).ok_or(OutputError::Unreachable)?;
         let wait = if wait { NEW_OUTPUT_WAIT_TIMEOUT } else { Duration::ZERO };
         let request = OutputRequest {
             request: 0,

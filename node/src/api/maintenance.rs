@@ -81,10 +81,7 @@ async fn raise_feature_level(
         return Err(ProposeError::NotLeader { leader: None }.into());
     };
     let current = state::read_counters_and_flags(&api.replica.view()).or_stop().level;
-    let already = UpgradeReply {
-        level: current,
-        raised: false,
-    };
+    let already = UpgradeReply { level: current, raised: false };
     // There is no higher level, whatever the members answer.
     if current >= SUPPORTED_FEATURE_LEVEL_MAX {
         return Ok(already);

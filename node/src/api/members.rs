@@ -60,10 +60,7 @@ pub(super) async fn change_membership(
     tracing::info!(?change, ?steps, by = caller.access.name, "changing the membership");
     let only_hand_over = matches!(change, Change::HandOver(_));
     if steps.hand_over {
-        replica
-            .transfer_leadership(HAND_OVER_TIMEOUT)
-            .await
-            .map_err(|e| raft_error_status(&e))?;
+        replica.transfer_leadership(HAND_OVER_TIMEOUT).await.map_err(|e| raft_error_status(&e))?;
         if only_hand_over {
             return Ok(());
         }
@@ -158,10 +155,7 @@ fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<Membe
             return Err(Rejection::invalid("from", problem));
         }
         Change::HandOver(HandOver { from }) => {
-            return Ok(MembershipPlan {
-                hand_over: NodeId(from) == this,
-                ..MembershipPlan::default()
-            });
+            return Ok(MembershipPlan { hand_over: NodeId(from) == this, ..MembershipPlan::default() });
         }
     }
     check_quorum(members, this, &after)?;
@@ -196,9 +190,7 @@ fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) ->
 
 fn find_member(members: &[Member], node: u64) -> Result<&Member, Rejection> {
     let found = members.iter().find(|member| member.node.0 == node);
-    found.ok_or_else(|| Rejection::NotFound {
-        what: format!("node {node}"),
-    })
+    found.ok_or_else(|| Rejection::NotFound { what: format!("node {node}") })
 }
 
 #[cfg(test)]
@@ -253,11 +245,7 @@ mod tests {
             (Change::HandOver(HandOver { from: 2 }), None, None, false),
         ];
         for (change, voters, leaves, hand_over) in table {
-            let expected = MembershipPlan {
-                voters: voters.clone(),
-                leaves: leaves.map(NodeId),
-                hand_over: *hand_over,
-            };
+            let expected = MembershipPlan { voters: voters.clone(), leaves: leaves.map(NodeId), hand_over: *hand_over };
             assert_eq!(plan_change(&members(), NodeId(1), *change), Ok(expected), "{change:?}");
         }
     }

@@ -71,19 +71,12 @@ pub(super) async fn list_minute_totals(
     caller.authorize(&view, Call::Minutes)?;
     let past = read_past_minutes(&view, from, to).or_stop();
     let now = api.clock.now();
-    let ahead = if to > now {
-        cached_expected_starts(api, now, to).await?
-    } else {
-        ExpectedStarts::default()
-    };
+    let ahead = if to > now { cached_expected_starts(api, now, to).await? } else { ExpectedStarts::default() };
     let starts = ahead.starts.range(start_of_minute(from.max(now))..to);
     Ok(MinutesReply {
         past,
         ahead: starts
-            .map(|(begins, starts)| ExpectedMinute {
-                begins_unix_ms: begins.as_millis(),
-                starts: *starts,
-            })
+            .map(|(begins, starts)| ExpectedMinute { begins_unix_ms: begins.as_millis(), starts: *starts })
             .collect(),
         estimated: ahead.estimated,
         late_ms_max: LATENESS_BOUNDS_MS.to_vec(),
@@ -96,10 +89,7 @@ fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result
     let mut minutes = Vec::new();
     for (key, value) in view.scan(Table::Meta, &first, &end, PAST_MINUTES_MAX)? {
         let begins = decode_minute(&key).ok_or_else(|| StorageFault::Inconsistent("key of a minute".into()))?;
-        minutes.push(minute_to_wire(
-            begins,
-            &decode_record(Table::Meta, &key, Kind::Minute, &value)?,
-        ));
+        minutes.push(minute_to_wire(begins, &decode_record(Table::Meta, &key, Kind::Minute, &value)?));
     }
     let meta = state::read_counters_and_flags(view)?;
     if meta.minute_began >= start_of_minute(from) && meta.minute_began < to {
@@ -124,19 +114,12 @@ fn minute_to_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
 async fn cached_expected_starts(api: &ApiContext, now: Timestamp, to: Timestamp) -> Result<ExpectedStarts, Status> {
     let mut kept = api.forecast.0.lock().await;
     let boot = api.clock.since_boot();
-    if let Some(kept) = kept
-        .as_ref()
-        .filter(|kept| kept.until >= to && boot < kept.at + FORECAST_TTL)
-    {
+    if let Some(kept) = kept.as_ref().filter(|kept| kept.until >= to && boot < kept.at + FORECAST_TTL) {
         return Ok(kept.ahead.clone());
     }
     let (view, zones, clock) = (api.replica.view(), api.zones.clone(), api.clock.clone());
     let ahead = offload(move || compute_expected_starts(&view, &zones, &clock, (now, to)).or_stop()).await?;
-    *kept = Some(CachedForecast {
-        at: boot,
-        until: to,
-        ahead: ahead.clone(),
-    });
+    *kept = Some(CachedForecast { at: boot, until: to, ahead: ahead.clone() });
     Ok(ahead)
 }
 
@@ -176,10 +159,7 @@ fn compute_expected_starts(
     }
     let scaled = |count: u64| (count * all).div_ceil(seen.max(1));
     Ok(ExpectedStarts {
-        starts: starts
-            .into_iter()
-            .map(|(begins, count)| (begins, scaled(count)))
-            .collect(),
+        starts: starts.into_iter().map(|(begins, count)| (begins, scaled(count))).collect(),
         estimated: seen < all,
     })
 }
@@ -187,9 +167,7 @@ fn compute_expected_starts(
 /// Adds the starts of a dense schedule after those that were counted, at the same rate.
 fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, last: Timestamp, to: Timestamp) {
     let counted_ms = last.millis_since(now).max(1);
-    let per_minute = (COUNTED_STARTS_PER_TASK_MAX as i64 * MINUTE_MS / counted_ms)
-        .max(1)
-        .unsigned_abs();
+    let per_minute = (COUNTED_STARTS_PER_TASK_MAX as i64 * MINUTE_MS / counted_ms).max(1).unsigned_abs();
     let mut begins = start_of_minute(last).plus_millis(MINUTE_MS);
     while begins < to {
         *starts.entry(begins).or_default() += per_minute;
@@ -204,12 +182,8 @@ fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>,
         Ok((id, decode_record(Table::Status, key, Kind::TaskStatus, value)?))
     };
     if all <= FULL_SCAN_TASKS_MAX {
-        let pairs = view.scan(
-            Table::Status,
-            &[],
-            &END_KEY,
-            usize::try_from(FULL_SCAN_TASKS_MAX).unwrap_or(usize::MAX),
-        )?;
+        let pairs =
+            view.scan(Table::Status, &[], &END_KEY, usize::try_from(FULL_SCAN_TASKS_MAX).unwrap_or(usize::MAX))?;
         return pairs.iter().map(decode).collect();
     }
     let meta = state::read_counters_and_flags(view)?;
@@ -265,10 +239,7 @@ mod tests {
         let zones = SystemZones::open();
         // On this busy machine, a second passes between any two looks at the clock.
         let looks = AtomicU64::new(0);
-        let clock = Clock::new(
-            move || Duration::from_secs(looks.fetch_add(1, Ordering::Relaxed)),
-            || minute(0),
-        );
+        let clock = Clock::new(move || Duration::from_secs(looks.fetch_add(1, Ordering::Relaxed)), || minute(0));
         let ahead = compute_expected_starts(&tables, &zones, &clock, (minute(0), minute(30))).unwrap();
         assert!(!ahead.estimated);
         assert_eq!(ahead.starts, BTreeMap::from([(minute(10), 2)]));

@@ -112,11 +112,7 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
     let role = api.replica.watch_role().borrow().clone();
     let meta = state::read_counters_and_flags(view).or_stop();
     let spooled = meta.spool_len();
-    let state = if meta.shutdown.is_some() {
-        SchedulerState::Shutdown
-    } else {
-        SchedulerState::Running
-    };
+    let state = if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
     let reply = StatusReply {
         state: state.into(),
         shutdown_message: meta.shutdown.unwrap_or_default(),
@@ -159,20 +155,13 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
         problems_omitted: 0,
         replica: Some(replica_state(view)),
     };
-    if access.rights.namespaces.is_any() {
-        reply
-    } else {
-        without_cluster_wide_counts(reply)
-    }
+    if access.rights.namespaces.is_any() { reply } else { without_cluster_wide_counts(reply) }
 }
 
 fn replica_state(view: &impl View) -> ReplicaState {
     let meta = state::read_counters_and_flags(view).or_stop();
     let points = meta.compare.iter().filter(|point| point.index > 0);
-    let on_wire = |point: &tables::HashCheckpoint| ComparePoint {
-        log_index: point.index,
-        hash: point.hash,
-    };
+    let on_wire = |point: &tables::HashCheckpoint| ComparePoint { log_index: point.index, hash: point.hash };
     ReplicaState {
         level: meta.level,
         supported_level: SUPPORTED_FEATURE_LEVEL_MAX,
@@ -214,10 +203,7 @@ pub(super) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> Node
     let confirmed = quorum_confirms_read(api).await;
     wait_for_member_contact(api).await;
     let role = api.replica.watch_role().borrow().clone();
-    NodesReply {
-        nodes: members(api, &role),
-        confirmed,
-    }
+    NodesReply { nodes: members(api, &role), confirmed }
 }
 
 /// Returns the members as this node sees them. Before it belongs to a cluster, that is only itself.
@@ -237,10 +223,7 @@ pub(super) fn members(api: &ApiContext, role: &Role) -> Vec<Node> {
         };
         return vec![member_to_wire(api, role, itself)];
     }
-    members
-        .into_iter()
-        .map(|member| member_to_wire(api, role, member))
-        .collect()
+    members.into_iter().map(|member| member_to_wire(api, role, member)).collect()
 }
 
 fn member_to_wire(api: &ApiContext, role: &Role, member: Member) -> Node {
@@ -274,8 +257,7 @@ fn member_to_wire(api: &ApiContext, role: &Role, member: Member) -> Node {
         worker_fault: if is_this {
             api.worker_fault()
         } else {
-            term.as_ref()
-                .and_then(|term| term.faulty_workers().get(&member.node.0).cloned())
+            term.as_ref().and_then(|term| term.faulty_workers().get(&member.node.0).cloned())
         },
         zone_data,
         name: member.name,
@@ -292,7 +274,5 @@ fn is_disk_low(api: &ApiContext, node: u64) -> bool {
     if node == api.replica.node().0 {
         return api.disk.is_low();
     }
-    api.leadership
-        .term()
-        .is_some_and(|term| term.voters_with_low_disk().contains(&node))
+    api.leadership.term().is_some_and(|term| term.voters_with_low_disk().contains(&node))
 }

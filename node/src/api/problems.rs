@@ -33,10 +33,8 @@ const CLOCK_SKEW_MS_MAX: u64 = 500;
 /// Returns the open problems that a caller may see, and the number of those that the list has no room for.
 pub(super) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Problem>, u64), StorageFault> {
     let counts = state::read_counters_and_flags(view)?.problems;
-    let (reached, has_all_tasks) = (
-        access.rights.all_namespaces(),
-        access.rights.grants().all(|(.., tasks)| tasks.is_any()),
-    );
+    let (reached, has_all_tasks) =
+        (access.rights.all_namespaces(), access.rights.grants().all(|(.., tasks)| tasks.is_any()));
     let namespaces: Vec<Option<&str>> = match reached.names() {
         Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
         None => vec![None],
@@ -58,11 +56,7 @@ pub(super) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
                 found.extend(is_visible.then_some(problem));
             }
         }
-        let count = if namespaces == [None] {
-            count
-        } else {
-            found.len() as u64
-        };
+        let count = if namespaces == [None] { count } else { found.len() as u64 };
         omitted += count.saturating_sub(LISTED_PER_KIND_MAX as u64);
         found.sort_by_key(|problem| Reverse(problem.since));
         listed.extend(found.into_iter().take(LISTED_PER_KIND_MAX));
@@ -79,9 +73,8 @@ pub(super) fn is_alarm_of(problem: &Problem, kinds: &[&str]) -> bool {
 pub(super) fn add_open(status: &mut StatusReply, view: &impl View, access: &Access) -> Result<(), StorageFault> {
     let (problems, omitted) = read_visible(view, access)?;
     status.problems_omitted = omitted;
-    for Problem { id, report, since, .. } in problems
-        .into_iter()
-        .filter(|problem| !is_alarm_of(problem, &KINDS_FOUND_BY_STATUS))
+    for Problem { id, report, since, .. } in
+        problems.into_iter().filter(|problem| !is_alarm_of(problem, &KINDS_FOUND_BY_STATUS))
     {
         let run = report.run.map(|run| state::read_run(view, run)).transpose()?.flatten();
         status.problems.push(v1::Problem {
@@ -96,10 +89,7 @@ pub(super) fn add_open(status: &mut StatusReply, view: &impl View, access: &Acce
             since_unix_ms: Some(since.as_millis()),
             task: report.task.map(|task| task.0),
             can_retry: run.as_ref().is_some_and(|run| run.state == RunState::Failed),
-            run: run.map(|run| v1::RunId {
-                task: run.id.task.0,
-                number: run.id.number,
-            }),
+            run: run.map(|run| v1::RunId { task: run.id.task.0, number: run.id.number }),
             first_missed_unix_ms: report.missed.map(|(first, _)| first.as_millis()),
             last_missed_unix_ms: report.missed.map(|(_, last)| last.as_millis()),
         });
@@ -140,47 +130,22 @@ pub(super) async fn dismiss(
 
 /// Returns names and texts of the faults that a status shows, worst first.
 fn find_faults(status: &StatusReply) -> Vec<(String, String)> {
-    let shutdown = format!(
-        "The scheduler is shut down, and starts nothing. {}",
-        status.shutdown_message
-    );
+    let shutdown = format!("The scheduler is shut down, and starts nothing. {}", status.shutdown_message);
     let of_cluster = [
-        (
-            !status.confirmed,
-            "quorum",
-            "No quorum confirms this node's state, and nothing starts.",
-        ),
-        (
-            status.state() == SchedulerState::Shutdown,
-            "shutdown",
-            shutdown.trim_end(),
-        ),
+        (!status.confirmed, "quorum", "No quorum confirms this node's state, and nothing starts."),
+        (status.state() == SchedulerState::Shutdown, "shutdown", shutdown.trim_end()),
         (
             status.clocks_apart,
             "clocks",
             "The nodes' clocks disagree, and nothing that waits for a time is started. Correct them.",
         ),
-        (
-            status.refuses_work,
-            "disks",
-            "Disks are almost full, and new work is refused. Free some space.",
-        ),
-        (
-            status.confirmed && status.slots == 0,
-            "workers",
-            "No worker is connected, so no run can start.",
-        ),
+        (status.refuses_work, "disks", "Disks are almost full, and new work is refused. Free some space."),
+        (status.confirmed && status.slots == 0, "workers", "No worker is connected, so no run can start."),
     ];
     let found = of_cluster.into_iter().filter(|(is_found, ..)| *is_found);
-    let mut problems: Vec<_> = found
-        .map(|(_, name, text)| (name.to_owned(), text.to_owned()))
-        .collect();
+    let mut problems: Vec<_> = found.map(|(_, name, text)| (name.to_owned(), text.to_owned())).collect();
     for node in &status.nodes {
-        let name = if node.name.is_empty() {
-            node.id.to_string()
-        } else {
-            node.name.clone()
-        };
+        let name = if node.name.is_empty() { node.id.to_string() } else { node.name.clone() };
         let mut add = |kind: &str, text| problems.push((format!("{kind}:{}", node.name), text));
         if status.confirmed && !node.reachable {
             add("down", format!("Node {name} does not answer."));
@@ -189,20 +154,12 @@ fn find_faults(status: &StatusReply) -> Vec<(String, String)> {
             add("disk", format!("Free some space: low disk on node {name}."));
         }
         if let Some(ms) = node.clock_ahead_ms.filter(|ms| ms.unsigned_abs() > CLOCK_SKEW_MS_MAX) {
-            let (length, direction) = (
-                format_approx_duration(ms.unsigned_abs()),
-                if ms > 0 { "ahead" } else { "behind" },
-            );
-            add(
-                "clock",
-                format!("Set the time: the clock of node {name} is {length} {direction}."),
-            );
+            let (length, direction) =
+                (format_approx_duration(ms.unsigned_abs()), if ms > 0 { "ahead" } else { "behind" });
+            add("clock", format!("Set the time: the clock of node {name} is {length} {direction}."));
         }
         if let Some(fault) = &node.worker_fault {
-            add(
-                "worker",
-                format!("Worker {} of node {name} takes no runs: {}", fault.worker, fault.reason),
-            );
+            add("worker", format!("Worker {} of node {name} takes no runs: {}", fault.worker, fault.reason));
         }
     }
     problems
@@ -215,18 +172,8 @@ mod tests {
 
     #[test]
     fn each_fault_of_the_cluster_is_one_problem() {
-        let node = Node {
-            name: "c".to_owned(),
-            reachable: true,
-            clock_ahead_ms: Some(3),
-            ..Node::default()
-        };
-        let healthy = StatusReply {
-            confirmed: true,
-            slots: 1,
-            nodes: vec![node],
-            ..StatusReply::default()
-        };
+        let node = Node { name: "c".to_owned(), reachable: true, clock_ahead_ms: Some(3), ..Node::default() };
+        let healthy = StatusReply { confirmed: true, slots: 1, nodes: vec![node], ..StatusReply::default() };
         assert_eq!(find_faults(&healthy), []);
         type Fault = fn(&mut StatusReply);
         let faults: [(Fault, &str); 9] = [
@@ -238,19 +185,13 @@ mod tests {
             (|status| status.nodes[0].reachable = false, "Node c does not answer"),
             (|status| status.nodes[0].disk_low = true, "low disk on node c"),
             (|status| status.nodes[0].clock_ahead_ms = Some(-60_000), "behind"),
-            (
-                |status| status.nodes[0].worker_fault = Some(WorkerFault::default()),
-                "takes no runs",
-            ),
+            (|status| status.nodes[0].worker_fault = Some(WorkerFault::default()), "takes no runs"),
         ];
         for (inject, text) in faults {
             let mut status = healthy.clone();
             inject(&mut status);
             let problems = find_faults(&status);
-            assert!(
-                problems.len() == 1 && problems[0].1.contains(text),
-                "{text}: {problems:?}"
-            );
+            assert!(problems.len() == 1 && problems[0].1.contains(text), "{text}: {problems:?}");
         }
     }
 }

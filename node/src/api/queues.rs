@@ -63,38 +63,28 @@ fn read_page(
     }
     let last = found.keys().nth(limit - 1).filter(|_| found.len() > limit);
     let cursor = last.map(|key| encode_cursor(&(0, key.clone()))).unwrap_or_default();
-    let queues = found
-        .into_iter()
-        .take(limit)
-        .map(|(key, [scheduled, waiting, running, failed])| {
-            let (namespace, name) = decode_queue(&key).unwrap_or_default();
-            let serves = |worker: &&Session| worker.queues.contains(name) && worker.namespaces.allows(namespace);
-            Queue {
-                namespace: namespace.to_owned(),
-                name: name.to_owned(),
-                scheduled,
-                waiting,
-                running,
-                failed,
-                oldest_unix_ms: oldest.get(&key).copied(),
-                workers: workers.iter().filter(serves).count() as u32,
-            }
-        });
-    Ok(ListQueuesReply {
-        queues: queues.collect(),
-        cursor,
-    })
+    let queues = found.into_iter().take(limit).map(|(key, [scheduled, waiting, running, failed])| {
+        let (namespace, name) = decode_queue(&key).unwrap_or_default();
+        let serves = |worker: &&Session| worker.queues.contains(name) && worker.namespaces.allows(namespace);
+        Queue {
+            namespace: namespace.to_owned(),
+            name: name.to_owned(),
+            scheduled,
+            waiting,
+            running,
+            failed,
+            oldest_unix_ms: oldest.get(&key).copied(),
+            workers: workers.iter().filter(serves).count() as u32,
+        }
+    });
+    Ok(ListQueuesReply { queues: queues.collect(), cursor })
 }
 
 fn available_workers(view: &impl View) -> Result<Vec<Session>, StorageFault> {
     let drained = state::drained_worker_names(view)?;
     let is_available =
         |session: &Session| !session.closing && session.silence.is_none() && !drained.contains(&session.worker);
-    Ok(state::sessions(view)?
-        .into_iter()
-        .map(|(_, session)| session)
-        .filter(is_available)
-        .collect())
+    Ok(state::sessions(view)?.into_iter().map(|(_, session)| session).filter(is_available).collect())
 }
 
 /// Returns the keys of a worker's queues in its first namespace, where they are listed even without jobs.
@@ -110,9 +100,7 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
     let mut oldest = BTreeMap::new();
     for run in state::first_waiting_runs(view)? {
         if let Some(queue) = &run.queue {
-            let due = oldest
-                .entry(Key::Queue(&run.namespace, queue).encode())
-                .or_insert(i64::MAX);
+            let due = oldest.entry(Key::Queue(&run.namespace, queue).encode()).or_insert(i64::MAX);
             *due = run.scheduled_at.as_millis().min(*due);
         }
     }
@@ -132,12 +120,8 @@ pub(super) async fn settle(
     let until = api.leader_time().await?;
     let mut jobs = 0;
     loop {
-        let command = Command::SettleQueue {
-            namespace: namespace.clone(),
-            queue: call.queue.clone(),
-            retry: call.retry,
-            until,
-        };
+        let command =
+            Command::SettleQueue { namespace: namespace.clone(), queue: call.queue.clone(), retry: call.retry, until };
         let Reply::Count { count, more } = propose(api, &asked, command).await? else {
             return Err(key_reused_error());
         };
@@ -173,18 +157,9 @@ mod tests {
             apply(&mut tables, second as u64, second, submit(spec));
         }
         let page = |cursor: &str| {
-            let page = read_page(
-                &tables,
-                &[Some("shop".to_owned())],
-                &decode_cursor(cursor).unwrap().1,
-                1,
-            )
-            .unwrap();
+            let page = read_page(&tables, &[Some("shop".to_owned())], &decode_cursor(cursor).unwrap().1, 1).unwrap();
             let [queue] = &page.queues[..] else { panic!("{page:?}") };
-            (
-                format!("{} {} {}", queue.name, queue.waiting, queue.oldest_unix_ms()),
-                page.cursor,
-            )
+            (format!("{} {} {}", queue.name, queue.waiting, queue.oldest_unix_ms()), page.cursor)
         };
         let (first, cursor) = page("");
         assert_eq!(first, "a 2 1000");

@@ -49,18 +49,14 @@ pub(super) async fn read_barrier(api: &ApiContext) -> Result<(), Status> {
 /// Returns the id of an existing task that is given by id or name.
 pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
     if let TaskRef::Name { namespace, .. } = task {
-        access
-            .check_call(Call::GetTask, Some(namespace))
-            .map_err(|e| status::from_reject(&e))?;
+        access.check_call(Call::GetTask, Some(namespace)).map_err(|e| status::from_reject(&e))?;
     }
     let found = state::resolve_task(view, task).or_stop();
     let sees = |id: &TaskId| {
         let status = state::read_task_status(view, *id).or_stop();
         status.is_some_and(|status| access.can_access_task(view, &status.namespace, *id).or_stop())
     };
-    found
-        .filter(sees)
-        .ok_or_else(|| status::from_reject(&Rejection::unknown_task(task)))
+    found.filter(sees).ok_or_else(|| status::from_reject(&Rejection::unknown_task(task)))
 }
 
 pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
@@ -102,15 +98,8 @@ pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
 /// Returns a run in wire form. If its worker is silent or absent, its reason says since when. It links to the runs that it needs.
 pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
-    shown.needs = needed_runs(view, run)
-        .or_stop()
-        .into_iter()
-        .map(to_wire::run_id)
-        .collect();
-    let session = run
-        .state
-        .current_attempt_and_session()
-        .and_then(|(_, id)| state::session(view, id).or_stop());
+    shown.needs = needed_runs(view, run).or_stop().into_iter().map(to_wire::run_id).collect();
+    let session = run.state.current_attempt_and_session().and_then(|(_, id)| state::session(view, id).or_stop());
     let note = match run.state {
         RunState::Absent { .. } => find_worker_absence(view, run).or_stop().map(|absence| absence.reason),
         _ => session.and_then(|session| session.no_contact_message()),
@@ -144,10 +133,7 @@ pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskReq
     }
     let ahead = load_next_occurrence(api, id).await?;
     let task = task_to_wire(&view, &access, id, (&task, &status)).or_stop();
-    Ok(GetTaskReply {
-        task: Some(with_next_occurrence(task, ahead)),
-        ledger,
-    })
+    Ok(GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
 }
 
 pub(super) async fn list_outcomes(
@@ -177,10 +163,7 @@ pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunReque
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
     Ok(GetRunReply {
-        run: Some(v1::Run {
-            progress,
-            ..run_to_wire(&view, &access, &run)
-        }),
+        run: Some(v1::Run { progress, ..run_to_wire(&view, &access, &run) }),
         output_tail: run.output_tail.into(),
         result: redact::redact_result(&access, &run.namespace, run.result).into(),
     })
@@ -241,10 +224,7 @@ pub(super) fn compute_next_occurrence(
     let calendars = compile(status)?;
     let look = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        Some(NextOccurrenceFacts::compute(
-            status,
-            &mut Occurrences::new(&recurrence, &calendars),
-        ))
+        Some(NextOccurrenceFacts::compute(status, &mut Occurrences::new(&recurrence, &calendars)))
     };
     // If the time zone is missing, the answer omits this part.
     let mut facts = catch_panic(look).flatten().unwrap_or_default();
@@ -264,10 +244,7 @@ pub(super) fn read_task_with_next_occurrence(
 ) -> Result<v1::Task, Status> {
     let (task, status) = task_and_status(view, id)?;
     let ahead = compute_next_occurrence(view, zones, &mut CalendarCache::default(), &task, &status).or_stop();
-    Ok(with_next_occurrence(
-        task_to_wire(view, access, id, (&task, &status)).or_stop(),
-        ahead,
-    ))
+    Ok(with_next_occurrence(task_to_wire(view, access, id, (&task, &status)).or_stop(), ahead))
 }
 
 async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
@@ -363,11 +340,7 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
         WaitTarget::Run(id) => {
             let run = find_run(view, &access, id)?;
             let ended = run.state.is_terminal();
-            Ok(WaitReply {
-                ended,
-                task: None,
-                run: Some(run_to_wire(view, &access, &run)),
-            })
+            Ok(WaitReply { ended, task: None, run: Some(run_to_wire(view, &access, &run)) })
         }
         WaitTarget::Task(id) => {
             let (task, status) = task_and_status(view, id)?;
@@ -377,11 +350,7 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
                 ended: status.state.is_ended(),
                 task: Some(task_to_wire(view, &access, id, (&task, &status)).or_stop()),
                 run: run.map(|run| {
-                    redact::redact_run(
-                        &access,
-                        &run.namespace,
-                        to_wire::run(&run, &RunTaskInfo::from(&task.spec)),
-                    )
+                    redact::redact_run(&access, &run.namespace, to_wire::run(&run, &RunTaskInfo::from(&task.spec)))
                 }),
             })
         }

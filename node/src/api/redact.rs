@@ -20,10 +20,7 @@ pub(super) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSp
 
 /// Returns a run as the caller may see it. Its parameters are inputs, too.
 pub(super) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
-    if !access
-        .rights
-        .has_role(Role::Runner, namespace, run.task_name.as_deref())
-    {
+    if !access.rights.has_role(Role::Runner, namespace, run.task_name.as_deref()) {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
     }
     run
@@ -31,11 +28,7 @@ pub(super) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> 
 
 /// Returns the result of a run as the caller may see it. It is the input of other runs.
 pub(super) fn redact_result(access: &Access, namespace: &str, result: Vec<u8>) -> Vec<u8> {
-    if result.is_empty() || access.rights.can_read_sensitive_values(namespace) {
-        result
-    } else {
-        REDACTED_VALUE.into()
-    }
+    if result.is_empty() || access.rights.can_read_sensitive_values(namespace) { result } else { REDACTED_VALUE.into() }
 }
 
 /// Returns the source of a calendar as the caller may see it. The address of a private calendar is enough to read it.
@@ -56,10 +49,7 @@ mod tests {
     };
 
     fn task_with_spec(spec: v1::TaskSpec) -> v1::Task {
-        v1::Task {
-            spec: Some(spec),
-            ..v1::Task::default()
-        }
+        v1::Task { spec: Some(spec), ..v1::Task::default() }
     }
 
     #[test]
@@ -72,22 +62,13 @@ mod tests {
                 ..CommandAction::default()
             }),
             Action::Http(HttpAction {
-                headers: vec![Header {
-                    name: "authorization".to_owned(),
-                    value: canary(),
-                }],
+                headers: vec![Header { name: "authorization".to_owned(), value: canary() }],
                 body: canary().into(),
                 url: "https://ann:canary@example.org/".to_owned(),
                 ..HttpAction::default()
             }),
-            Action::Sample(SampleAction {
-                payload: canary().into(),
-                ..SampleAction::default()
-            }),
-            Action::Worker(WorkerAction {
-                payload: canary().into(),
-                ..WorkerAction::default()
-            }),
+            Action::Sample(SampleAction { payload: canary().into(), ..SampleAction::default() }),
+            Action::Worker(WorkerAction { payload: canary().into(), ..WorkerAction::default() }),
             Action::Container(ContainerAction {
                 env: [("A".to_owned(), canary())].into(),
                 ..ContainerAction::default()
@@ -102,12 +83,8 @@ mod tests {
                 is_exchange_only: false,
             };
             for action in &actions {
-                let spec = v1::TaskSpec {
-                    action: Some(v1::Action {
-                        kind: Some(action.clone()),
-                    }),
-                    ..v1::TaskSpec::default()
-                };
+                let spec =
+                    v1::TaskSpec { action: Some(v1::Action { kind: Some(action.clone()) }), ..v1::TaskSpec::default() };
                 let shown = redact_task(&access, task_with_spec(spec));
                 let text = format!("{shown:?}");
                 assert_eq!(text.contains("canary"), role == Role::Submitter, "{text}");
@@ -124,23 +101,12 @@ mod tests {
             };
             let shown = redact_task(&access, task_with_spec(spec));
             let shown = shown.spec.unwrap().policy;
-            assert_eq!(
-                format!("{shown:?}").contains("canary"),
-                role == Role::Submitter,
-                "{shown:?}"
-            );
+            assert_eq!(format!("{shown:?}").contains("canary"), role == Role::Submitter, "{shown:?}");
             assert_eq!(shown[1].value, policy[1].1);
             // A viewer's command line reads it like any other.
             assert!(PolicySpec::parse(shown.iter().map(|param| (&param.key, &param.value))).is_ok());
             let params = vec![v1::Param::new("key", "canary")];
-            let shown = redact_run(
-                &access,
-                "default",
-                v1::Run {
-                    params,
-                    ..v1::Run::default()
-                },
-            );
+            let shown = redact_run(&access, "default", v1::Run { params, ..v1::Run::default() });
             assert_eq!(shown.params[0].value == "canary", role == Role::Submitter);
             let shown = redact_source(
                 &access,

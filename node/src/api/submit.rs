@@ -70,9 +70,7 @@ pub(super) async fn submit_many(
         return Err(status::invalid_field("items", problem));
     }
     let results = submit_batch(api, caller, request.items, AssignMode::Later).await;
-    Ok(SubmitManyReply {
-        results: results.into_iter().map(to_submit_result).collect(),
-    })
+    Ok(SubmitManyReply { results: results.into_iter().map(to_submit_result).collect() })
 }
 
 /// Submits tasks as they arrive, and replies as results are known. `permit` is held until the stream ends.
@@ -122,12 +120,10 @@ async fn submit_stream_chunk(
         }
     }
     let results = submit_batch(api, caller, items, AssignMode::Later).await;
-    let replies = numbers.into_iter().zip(results).map(|(seq, item)| {
-        Ok(SubmitStreamReply {
-            seq,
-            result: Some(to_submit_result(item)),
-        })
-    });
+    let replies = numbers
+        .into_iter()
+        .zip(results)
+        .map(|(seq, item)| Ok(SubmitStreamReply { seq, result: Some(to_submit_result(item)) }));
     replies.chain(broken.map(Err)).collect()
 }
 
@@ -195,17 +191,12 @@ async fn submit_batch(
         });
     }
     let term = api.leadership.term().filter(|_| assign == AssignMode::Now);
-    let reservation = term
-        .as_ref()
-        .and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
+    let reservation =
+        term.as_ref().and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
     let sessions = reservation.iter().map(|reservation| reservation.session);
     items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
-    let mut results = if items.is_empty() {
-        Vec::new()
-    } else {
-        api.propose(origin::current(), items).await
-    }
-    .into_iter();
+    let mut results =
+        if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await }.into_iter();
     answers
         .into_iter()
         .map(|answer: Result<Vec<String>, Failure>| {
@@ -232,10 +223,7 @@ async fn read_documents(
     let read = move |mut request: SubmitRequest| {
         if let Some(document) = request.document.take() {
             if request.task.is_some() {
-                return Err(Rejection::invalid(
-                    "document",
-                    "is given beside `task`; expected one of them",
-                ));
+                return Err(Rejection::invalid("document", "is given beside `task`; expected one of them"));
             }
             let task = Document::from_message(&document)?.to_task(&Context::for_network_document(
                 &*zones,
@@ -271,30 +259,20 @@ fn to_submit_reply(
                 .ok_or_else(|| convert::failure(FailureKind::Invalid, "the request key was used for another call"))
         }
         Some(Err(e)) => Err(status::to_failure(&e)),
-        None => Err(convert::failure(
-            FailureKind::OutcomeUnknown,
-            "the proposal was not answered",
-        )),
+        None => Err(convert::failure(FailureKind::OutcomeUnknown, "the proposal was not answered")),
     }
 }
 
 /// Whether a wrong clock would change the first run time or reject the task.
 fn depends_on_time(request: &SubmitRequest) -> bool {
     let schedule = request.task.as_ref().and_then(|task| task.schedule.as_ref());
-    !matches!(
-        schedule.and_then(|schedule| schedule.form.as_ref()),
-        None | Some(Form::Now(_) | Form::Manual(_))
-    )
+    !matches!(schedule.and_then(|schedule| schedule.form.as_ref()), None | Some(Form::Now(_) | Form::Manual(_)))
 }
 
 /// Whether the first run time needs a search (rules, calendars), or the action has regular expressions or a template to check. Other tasks
 /// need only arithmetic.
 fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
-    match request
-        .task
-        .as_ref()
-        .and_then(|task| task.action.as_ref()?.kind.as_ref())
-    {
+    match request.task.as_ref().and_then(|task| task.action.as_ref()?.kind.as_ref()) {
         Some(Kind::Http(http)) if http.expect.is_some() || !http.expect_headers.is_empty() => return true,
         Some(Kind::Kubernetes(_)) => return true,
         _ => {}
@@ -304,10 +282,7 @@ fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
         return true;
     }
     let schedule = request.task.as_ref().and_then(|task| task.schedule.as_ref());
-    matches!(
-        schedule.and_then(|schedule| schedule.form.as_ref()),
-        Some(Form::Cron(_) | Form::Rrule(_))
-    )
+    matches!(schedule.and_then(|schedule| schedule.form.as_ref()), Some(Form::Cron(_) | Form::Rrule(_)))
 }
 
 /// What the leader needs to know to settle the tasks of a caller.
@@ -366,11 +341,7 @@ impl<V: View> SubmitContext<V> {
         let calendars = calendars.or_stop();
         let occurrences = Occurrences::new(&recurrence, &calendars);
         let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, self.now)?;
-        Ok(Command::Submit {
-            spec: Box::new(spec),
-            policy: Box::new(policy),
-            first,
-        })
+        Ok(Command::Submit { spec: Box::new(spec), policy: Box::new(policy), first })
     }
 }
 
@@ -398,15 +369,8 @@ mod tests {
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     fn request(form: Form) -> SubmitRequest {
-        let key = request_key::Key::Caller(CallerKey {
-            namespace: String::new(),
-            key: "k".into(),
-        });
-        let sample = action::Kind::Sample(SampleAction {
-            succeed: true,
-            duration_ms: 0,
-            payload: Default::default(),
-        });
+        let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key: "k".into() });
+        let sample = action::Kind::Sample(SampleAction { succeed: true, duration_ms: 0, payload: Default::default() });
         SubmitRequest {
             request: Some(RequestKey { key: Some(key) }),
             task: Some(TaskSpec {
@@ -434,10 +398,7 @@ mod tests {
     }
 
     fn first_run_time(form: Form, late_ok: bool) -> Result<NextRun, String> {
-        let request = SubmitRequest {
-            late_ok,
-            ..request(form)
-        };
+        let request = SubmitRequest { late_ok, ..request(form) };
         match prepare(request)?.command {
             Command::Submit { first, .. } => Ok(first),
             other => Err(format!("{other:?}")),
@@ -458,10 +419,7 @@ mod tests {
         let past = instant(1);
         assert!(first_run_time(past.clone(), false).unwrap_err().contains("in the past"));
         assert_eq!(first_run_time(past, true), Ok(at(1_000_000_000)));
-        let never = CronSchedule {
-            expr: "0 0 30 2 *".into(),
-            ..CronSchedule::default()
-        };
+        let never = CronSchedule { expr: "0 0 30 2 *".into(), ..CronSchedule::default() };
         assert!(first_run_time(Form::Cron(never), false).is_err());
     }
 
@@ -486,10 +444,7 @@ mod tests {
 
     #[test]
     fn a_call_without_a_request_key_is_rejected() {
-        let request = SubmitRequest {
-            request: None,
-            ..request(Form::Now(NowSchedule {}))
-        };
+        let request = SubmitRequest { request: None, ..request(Form::Now(NowSchedule {})) };
         let e = prepare(request).unwrap_err();
         assert!(e.starts_with("request"), "{e}");
     }

@@ -61,11 +61,7 @@ impl Filter {
             let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
             return Err(status::invalid_field("text", problem));
         }
-        Ok(Self {
-            namespace: namespace.filter(|namespace| !namespace.is_empty()),
-            labels,
-            text: text.to_lowercase(),
-        })
+        Ok(Self { namespace: namespace.filter(|namespace| !namespace.is_empty()), labels, text: text.to_lowercase() })
     }
 
     /// Whether the filter lets every task through.
@@ -92,9 +88,9 @@ impl Filter {
     /// It has not.
     pub(super) fn check_access(&self, access: &Access, call: Call) -> Result<(), Status> {
         match &self.namespace {
-            Some(namespace) => access
-                .check_call(call, Some(namespace))
-                .map_err(|refusal| status::from_reject(&refusal)),
+            Some(namespace) => {
+                access.check_call(call, Some(namespace)).map_err(|refusal| status::from_reject(&refusal))
+            }
             None => Ok(()),
         }
     }
@@ -162,10 +158,7 @@ impl Index {
             },
             Index::Unfinished => {
                 let run = decode_run_id(key)?;
-                return Ok(Some(Entry {
-                    task: run.task,
-                    run: Some(run.number),
-                }));
+                return Ok(Some(Entry { task: run.task, run: Some(run.number) }));
             }
             Index::Spool => match decode_record::<SpoolOp>(Table::Spool, key, Kind::SpoolOp, value)?.action {
                 SpoolAction::Enqueue(task) => task,
@@ -187,19 +180,11 @@ struct IndexScan {
 
 impl IndexScan {
     fn new(index: Index, range: (Vec<u8>, Vec<u8>)) -> Self {
-        Self {
-            index,
-            range,
-            state: None,
-            prefix: String::new(),
-        }
+        Self { index, range, state: None, prefix: String::new() }
     }
 
     fn with_state(self, state: TaskState) -> Self {
-        Self {
-            state: Some(state),
-            ..self
-        }
+        Self { state: Some(state), ..self }
     }
 
     /// Returns the next entries after a key, which is empty in the beginning.
@@ -213,11 +198,7 @@ impl IndexScan {
             return view.scan_back(table, from, end, INDEX_PAGE_SIZE);
         }
         let next = [after, &[0]].concat();
-        let begin = if after.is_empty() {
-            from
-        } else {
-            from.max(next.as_slice())
-        };
+        let begin = if after.is_empty() { from } else { from.max(next.as_slice()) };
         match self.index {
             Index::Due => scan_waiting_queue(view, begin, to, INDEX_PAGE_SIZE),
             _ => view.scan(table, begin, to, INDEX_PAGE_SIZE),
@@ -289,10 +270,7 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
         TaskOrder::Unspecified => {}
     }
     if let (Some(namespace), Some((label, value))) = (&filter.namespace, filter.labels.iter().next()) {
-        return vec![IndexScan::new(
-            Index::Labels,
-            Key::label_value_range(namespace, label, value, TaskId(0)),
-        )];
+        return vec![IndexScan::new(Index::Labels, Key::label_value_range(namespace, label, value, TaskId(0)))];
     }
     if states.is_empty() {
         return vec![all()];
@@ -346,9 +324,8 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksReque
     let order = TaskOrder::try_from(call.order)
         .map_err(|_| status::invalid_field("order", format!("{} is not an order that this node knows", call.order)))?;
     let states = call.states.into_iter().map(from_wire::task_state);
-    let mut states: Vec<TaskState> = states
-        .collect::<Result<_, _>>()
-        .map_err(|refusal| status::from_reject(&refusal))?;
+    let mut states: Vec<TaskState> =
+        states.collect::<Result<_, _>>().map_err(|refusal| status::from_reject(&refusal))?;
     states.sort_unstable();
     states.dedup();
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
@@ -431,10 +408,7 @@ fn read_page(
         let is_last = entries.len() < INDEX_PAGE_SIZE;
         for (key, value) in entries {
             if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count) {
-                return Ok(ListTasksReply {
-                    tasks: page.into_items(),
-                    cursor: encode_cursor(&(number, after)),
-                });
+                return Ok(ListTasksReply { tasks: page.into_items(), cursor: encode_cursor(&(number, after)) });
             }
             let is_other = walk.index == Index::Names && !wanted.matches_name(&decode_key_name(&key));
             let entry = walk.index.decode_entry(&key, &value)?.filter(|_| !is_other);
@@ -442,10 +416,9 @@ fn read_page(
             names += 1;
             let Some(entry) = entry else { continue };
             page.count_read();
-            let (Some(status), Some(task)) = (
-                state::read_task_status(view, entry.task)?,
-                state::task(view, entry.task)?,
-            ) else {
+            let (Some(status), Some(task)) =
+                (state::read_task_status(view, entry.task)?, state::task(view, entry.task)?)
+            else {
                 continue;
             };
             if access.can_access_task(view, &status.namespace, entry.task)?
@@ -467,10 +440,7 @@ fn read_page(
             after.clear();
         }
     }
-    Ok(ListTasksReply {
-        tasks: page.into_items(),
-        cursor: String::new(),
-    })
+    Ok(ListTasksReply { tasks: page.into_items(), cursor: String::new() })
 }
 
 /// Returns up to `limit` tasks whose names begin with a text, from the index of names.
@@ -482,10 +452,7 @@ pub(super) fn find_by_name_prefix(
     limit: usize,
 ) -> Result<Vec<TaskId>, StorageFault> {
     let wanted = TaskQuery {
-        filter: Filter {
-            namespace: filter.namespace.clone(),
-            ..Filter::default()
-        },
+        filter: Filter { namespace: filter.namespace.clone(), ..Filter::default() },
         order: TaskOrder::Name,
         prefix: text.to_owned(),
         ..TaskQuery::default()
@@ -595,15 +562,8 @@ mod tests {
         let task = |id| TaskRef::Id(TaskId(id));
         for (index, command) in (10..).zip([
             miss_command(TaskId(2), Timestamp::from_millis(20_000)),
-            Command::Dequeue {
-                task: task(3),
-                kill: false,
-            },
-            Command::Pause {
-                task: task(6),
-                until: None,
-                note: String::new(),
-            },
+            Command::Dequeue { task: task(3), kill: false },
+            Command::Pause { task: task(6), until: None, note: String::new() },
         ]) {
             apply(&mut tables, index, 500, command);
         }
@@ -644,11 +604,7 @@ mod tests {
             (TaskOrder::Failing, &[2]),
             (TaskOrder::Paused, &[]),
         ] {
-            assert_eq!(
-                list_all_pages(&tables, &shop, &task_query(order, &[], ""), 1),
-                expected,
-                "{order:?}"
-            );
+            assert_eq!(list_all_pages(&tables, &shop, &task_query(order, &[], ""), 1), expected, "{order:?}");
         }
     }
 
@@ -663,14 +619,8 @@ mod tests {
         assert_eq!(of(|wanted| wanted.failing = true), [2]);
         assert_eq!(of(|wanted| wanted.paused = true), [6]);
         assert_eq!(of(|wanted| wanted.prefix = "Backup".to_owned()), [4, 6, 2]);
-        assert_eq!(
-            of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_001))),
-            [1]
-        );
-        assert_eq!(
-            of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_000))),
-            [0; 0]
-        );
+        assert_eq!(of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_001))), [1]);
+        assert_eq!(of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_000))), [0; 0]);
     }
 
     #[test]
@@ -694,10 +644,7 @@ mod tests {
         assert_eq!(first_page(&within), (vec![], false));
         assert_eq!(list_all_pages(&tables, &everywhere, &within, 10), [500, 1000]);
         // The index leads to beginnings of names, in every namespace.
-        let beginning = TaskQuery {
-            prefix: "report".to_owned(),
-            ..TaskQuery::default()
-        };
+        let beginning = TaskQuery { prefix: "report".to_owned(), ..TaskQuery::default() };
         assert_eq!(first_page(&beginning), (vec![500, 1000], true));
     }
 

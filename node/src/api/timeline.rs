@@ -157,17 +157,9 @@ impl TimelineRows {
     ) -> Result<Self, StorageFault> {
         let mut past = Self::default();
         for (state, table, (prefix, _)) in [
-            (
-                RunState::Failed,
-                Table::Ended,
-                Key::ended_runs_range(RunOutcome::Failed),
-            ),
+            (RunState::Failed, Table::Ended, Key::ended_runs_range(RunOutcome::Failed)),
             (RunState::Pending, Table::Running, Key::unfinished_runs_range()),
-            (
-                RunState::Finished,
-                Table::Ended,
-                Key::ended_runs_range(RunOutcome::Finished),
-            ),
+            (RunState::Finished, Table::Ended, Key::ended_runs_range(RunOutcome::Finished)),
         ] {
             let at = |at: Timestamp| [prefix.as_slice(), &position_at(at)].concat();
             let (first, mut below, mut read) = (at(from), at(to), 0);
@@ -180,9 +172,7 @@ impl TimelineRows {
                     let due = decode_due_time(&key).ok_or_else(damaged)?;
                     let (ended_at, run) = match state {
                         RunState::Pending => (None, decode_run(&key).ok_or_else(damaged)?),
-                        _ => decode_ended_run_key(&key)
-                            .map(|(at, run)| (Some(at), run))
-                            .ok_or_else(damaged)?,
+                        _ => decode_ended_run_key(&key).map(|(at, run)| (Some(at), run)).ok_or_else(damaged)?,
                     };
                     past.add_run(run, due, ended_at, state);
                     below = key;
@@ -198,8 +188,7 @@ impl TimelineRows {
         }
         if past.order.len() > INDEX_PAGE_SIZE {
             // Not all may be read. Jobs have only a first run, and must not displace the tasks that recur.
-            past.order
-                .sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
+            past.order.sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
         past.merges_jobs = true;
         Ok(past)
@@ -265,13 +254,8 @@ fn build_reply(
             continue;
         }
         let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
-        let (ahead, more_ahead) = upcoming_occurrences(
-            zones,
-            &closed,
-            (&task, &status),
-            range,
-            RUNS_AND_OCCURRENCES_PER_TASK_MAX,
-        );
+        let (ahead, more_ahead) =
+            upcoming_occurrences(zones, &closed, (&task, &status), range, RUNS_AND_OCCURRENCES_PER_TASK_MAX);
         let row = past.rows.remove(&id).unwrap_or_default();
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
@@ -279,9 +263,7 @@ fn build_reply(
         let queue = status.job_queue().filter(|_| past.merges_jobs);
         let title = queue.and_then(|_| task.spec.job_title());
         let place = match title.clone() {
-            Some(title) => *rows_of_jobs
-                .entry((status.namespace.clone(), title))
-                .or_insert(tasks.len()),
+            Some(title) => *rows_of_jobs.entry((status.namespace.clone(), title)).or_insert(tasks.len()),
             None => tasks.len(),
         };
         if place == tasks.len() {
@@ -303,20 +285,14 @@ fn build_reply(
         shown.ahead_unix_ms.extend(ahead.into_iter().map(Timestamp::as_millis));
     }
     for shown in &mut tasks {
-        shown
-            .runs
-            .sort_unstable_by_key(|run| std::cmp::Reverse(run.scheduled_at_unix_ms));
+        shown.runs.sort_unstable_by_key(|run| std::cmp::Reverse(run.scheduled_at_unix_ms));
         shown.runs.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
         shown.ahead_unix_ms.sort_unstable();
         shown.more_ahead |= shown.ahead_unix_ms.len() > RUNS_AND_OCCURRENCES_PER_TASK_MAX;
         shown.ahead_unix_ms.truncate(RUNS_AND_OCCURRENCES_PER_TASK_MAX);
     }
     tasks.sort_by(|a, b| (a.name.is_none(), &a.name, a.id).cmp(&(b.name.is_none(), &b.name, b.id)));
-    Ok(TimelineReply {
-        tasks,
-        more: past.more,
-        cursor: last.map(|key| encode_cursor(&(0, key))).unwrap_or_default(),
-    })
+    Ok(TimelineReply { tasks, more: past.more, cursor: last.map(|key| encode_cursor(&(0, key))).unwrap_or_default() })
 }
 
 /// Returns the occurrences of a task in a range that no calendar closes, and whether there are more than `most`. A schedule that cannot be
@@ -355,10 +331,7 @@ fn search_occurrences(
         let is_within = is_open && first >= from && first < to;
         return (is_within.then_some(first).into_iter().collect(), false);
     }
-    let left = status
-        .bounds
-        .count
-        .map(|count| count.saturating_sub(status.occurrences));
+    let left = status.bounds.count.map(|count| count.saturating_sub(status.occurrences));
     let left = left.map_or(usize::MAX, |left| usize::try_from(left).unwrap_or(usize::MAX));
     let mut next = if is_open && first >= from {
         NextOccurrence::At(first)
@@ -414,16 +387,9 @@ mod tests {
             name: Some(name.to_owned()),
             ..TaskSpec::new(schedule, EncodedAction::default())
         };
-        let every = |seconds: u64| Schedule::Every {
-            every_ms: seconds * 1000,
-            anchor: Timestamp::EPOCH,
-        };
+        let every = |seconds: u64| Schedule::Every { every_ms: seconds * 1000, anchor: Timestamp::EPOCH };
         let first = |command: Command, at: i64| match command {
-            Command::Submit { spec, policy, .. } => Command::Submit {
-                spec,
-                policy,
-                first: NextRun::At(at_second(at)),
-            },
+            Command::Submit { spec, policy, .. } => Command::Submit { spec, policy, first: NextRun::At(at_second(at)) },
             other => other,
         };
         apply(&mut tables, 1, 5, first(submit(spec("b", every(100))), 100));
@@ -431,9 +397,7 @@ mod tests {
         apply(&mut tables, 3, 5, submit(spec("a", Schedule::At(at_second(350)))));
         let fire = fire_item(TaskId(1), at_second(100), NextRun::At(at_second(200)));
         apply(&mut tables, 4, 100, fire_command(vec![fire]));
-        let cancel = Command::Cancel {
-            run: RunId::new(TaskId(1), 1),
-        };
+        let cancel = Command::Cancel { run: RunId::new(TaskId(1), 1) };
         apply(&mut tables, 5, 101, cancel);
         let read = |range, limit| {
             let past = TimelineRows::read_all(&tables, range, &expired_search_limit()).unwrap();
@@ -451,19 +415,14 @@ mod tests {
         // The range begins after the next occurrence.
         let later = read((at_second(250), at_second(301)), 1);
         assert!(later.more && later.tasks.len() == 1, "{later:?}");
-        assert_eq!(
-            read((at_second(250), at_second(301)), 10).tasks[0].ahead_unix_ms,
-            [300_000]
-        );
+        assert_eq!(read((at_second(250), at_second(301)), 10).tasks[0].ahead_unix_ms, [300_000]);
 
         // What is to come has pages, in the order of the next occurrences.
         let range = (at_second(150), at_second(401));
         let (mut found, mut cursor) = (Vec::new(), String::new());
         loop {
             let (_, after) = decode_cursor(&cursor).unwrap();
-            let past = TimelineRows::default()
-                .with_due_tasks(&tables, range.1, &after)
-                .unwrap();
+            let past = TimelineRows::default().with_due_tasks(&tables, range.1, &after).unwrap();
             let page = build_page(&tables, past, &Filter::default(), range, 1);
             found.extend(page.tasks.iter().map(|task| task.id));
             if page.cursor.is_empty() {
@@ -479,11 +438,7 @@ mod tests {
         let mut tables = MemTables::new();
         for id in 1..=600 {
             let spec = TaskSpec {
-                name: Some(if id == 600 {
-                    "report".to_owned()
-                } else {
-                    format!("backup-{id}")
-                }),
+                name: Some(if id == 600 { "report".to_owned() } else { format!("backup-{id}") }),
                 ..TaskSpec::new(Schedule::At(at_second(100 + id as i64)), EncodedAction::default())
             };
             apply(&mut tables, id, 5, submit(spec));
@@ -495,11 +450,7 @@ mod tests {
         let past = past.with_tasks_first(&find_by_name_prefix(&tables, &access, &filter, "report", 10).unwrap());
         let found = build_page(&tables, past, &filter, range, 10);
         let ids: Vec<_> = found.tasks.iter().map(|task| task.id).collect();
-        assert_eq!(
-            (ids, found.more),
-            (vec![600], true),
-            "the search for other names has ended early"
-        );
+        assert_eq!((ids, found.more), (vec![600], true), "the search for other names has ended early");
     }
 
     #[test]

@@ -45,12 +45,7 @@ pub(super) fn for_definition(
         return Ok(Vec::new());
     };
     let mut warnings = Vec::from_iter(check_program(&action));
-    warnings.extend(
-        policy
-            .notify
-            .iter()
-            .filter_map(|rule| check_address(shared, rule).err()),
-    );
+    warnings.extend(policy.notify.iter().filter_map(|rule| check_address(shared, rule).err()));
     let mut check_secret = |name: &str, may_get: &dyn Fn(&Secret) -> bool| -> Result<(), StorageFault> {
         let problem = find_secret(view, (spec.namespace.as_str(), name), may_get)?.err();
         let warning = problem.map(|problem| format!("secret {name:?} {problem}"));
@@ -77,10 +72,7 @@ fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), Stri
     let Some(NotifyTarget::Address(address)) = rule.target() else {
         return Ok(());
     };
-    match Endpoint::parse_own(address)
-        .map_err(|problem| format!("policy.notify: {problem}"))?
-        .format
-    {
+    match Endpoint::parse_own(address).map_err(|problem| format!("policy.notify: {problem}"))?.format {
         Format::Mail => check_relay(&shared.mail_options()),
         _ => Ok(()),
     }
@@ -89,10 +81,7 @@ fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), Stri
 /// Warns of receivers that were deleted, or do not accept notifications.
 fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> Result<Vec<String>, StorageFault> {
     let mut warnings = Vec::new();
-    for to in find_receivers(view, namespace, rules)?
-        .iter()
-        .chain(rules.iter().filter_map(NotifyRule::target))
-    {
+    for to in find_receivers(view, namespace, rules)?.iter().chain(rules.iter().filter_map(NotifyRule::target)) {
         let warning = match to.channel() {
             Some(name) if Channel::read(view, name)?.is_none() => Some(format!("channel {name:?} was deleted")),
             _ => Problem::read(view, &ProblemId::for_receiver(namespace, to))?.map(|problem| problem.report.sentence()),
@@ -120,7 +109,5 @@ fn check_program(action: &Action) -> Option<String> {
         "give each argument as a word of its own"
     };
     let program = truncate_for_message(program);
-    Some(format!(
-        "{program:?} is one word, and taken for the name of a program; {advice}"
-    ))
+    Some(format!("{program:?} is one word, and taken for the name of a program; {advice}"))
 }

@@ -63,10 +63,7 @@ pub(super) async fn stream_events(
     let place = match call.after.as_str() {
         "" => None,
         text => Some(text.parse::<EventId>().map_err(|_| {
-            let problem = format!(
-                "{:?} is not the id of an event; omit it to begin now",
-                truncate_for_message(text)
-            );
+            let problem = format!("{:?} is not the id of an event; omit it to begin now", truncate_for_message(text));
             status::invalid_field("after", problem)
         })?),
     };
@@ -86,10 +83,7 @@ pub(super) async fn stream_events(
         match WatchKind::try_from(number) {
             Ok(kind) if kind != WatchKind::Unspecified => kinds.push(kind),
             _ => {
-                return Err(status::invalid_field(
-                    "kinds",
-                    format!("{number} is not a kind of event"),
-                ));
+                return Err(status::invalid_field("kinds", format!("{number} is not a kind of event")));
             }
         }
     }
@@ -171,10 +165,7 @@ impl Watcher {
 }
 
 fn build_watch_event(place: EventId, event: Option<Event>) -> WatchEvent {
-    WatchEvent {
-        id: place.to_string(),
-        event,
-    }
+    WatchEvent { id: place.to_string(), event }
 }
 
 impl Filter {
@@ -193,9 +184,7 @@ impl Filter {
             return None;
         }
         let id = change.task();
-        let known = state::task(view, id)
-            .or_stop()
-            .zip(state::read_task_status(view, id).or_stop());
+        let known = state::task(view, id).or_stop().zip(state::read_task_status(view, id).or_stop());
         // The namespace and the labels of a deleted task are unknown.
         let is_open = access.rights.namespaces.is_any() && self.tasks.matches_all();
         let gone = |run: u64| is_open.then_some(Event::Gone(WatchGone { task: id.0, run }));
@@ -213,10 +202,7 @@ impl Filter {
             Change::Task(id) => Some(Event::Task(task_to_wire(view, access, id, (&task, &status)).or_stop())),
             Change::Run(run) => match find_run(view, access, run) {
                 Ok(found) => Some(Event::Run(run_to_wire(view, access, &found))),
-                Err(_) => Some(Event::Gone(WatchGone {
-                    task: id.0,
-                    run: run.number,
-                })),
+                Err(_) => Some(Event::Gone(WatchGone { task: id.0, run: run.number })),
             },
             Change::Missed { line, .. } => {
                 let line: Option<LedgerLine> = read_record(view, &Key::Ledger(id, line), Kind::LedgerLine).or_stop();

@@ -28,11 +28,7 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
     let is_visible = |session: &Session| session.namespaces.overlap(&namespaces).is_some();
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions = Vec::new();
-    for absent in absent_workers(&view)
-        .or_stop()
-        .into_iter()
-        .filter(|absent| is_visible(&absent.session))
-    {
+    for absent in absent_workers(&view).or_stop().into_iter().filter(|absent| is_visible(&absent.session)) {
         let worker = Worker {
             state: WorkerState::Gone.into(),
             session: String::new(),
@@ -42,15 +38,8 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
         };
         found.insert(worker.name.clone(), worker);
     }
-    for (id, session) in state::sessions(&view)
-        .or_stop()
-        .into_iter()
-        .filter(|(_, session)| is_visible(session))
-    {
-        let contact = api
-            .leadership
-            .term()
-            .and_then(|term| term.registry.session_contact_state(id));
+    for (id, session) in state::sessions(&view).or_stop().into_iter().filter(|(_, session)| is_visible(session)) {
+        let contact = api.leadership.term().and_then(|term| term.registry.session_contact_state(id));
         sessions.push((session.worker.clone(), id));
         // If a name has two sessions, the newer one wins, which comes later.
         let worker = session_to_worker(id, session, contact);
@@ -60,20 +49,12 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
         if !namespaces.is_any() && !found.contains_key(&drained.worker) {
             continue;
         }
-        let gone = || Worker {
-            name: drained.worker.clone(),
-            state: WorkerState::Gone.into(),
-            ..Worker::default()
-        };
+        let gone = || Worker { name: drained.worker.clone(), state: WorkerState::Gone.into(), ..Worker::default() };
         let worker = found.entry(drained.worker.clone()).or_insert_with(gone);
         worker.drain = Some(drain_to_wire(drained));
     }
     for (node, fault) in worker_faults(api) {
-        let named = || Worker {
-            name: fault.worker.clone(),
-            node: Some(node),
-            ..Worker::default()
-        };
+        let named = || Worker { name: fault.worker.clone(), node: Some(node), ..Worker::default() };
         let worker = found.entry(fault.worker.clone()).or_insert_with(named);
         // A healthy worker on another node may have the same name. A worker that could not write its journal may still report finished
         // runs.
@@ -141,11 +122,7 @@ fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionCon
 }
 
 fn drain_to_wire(drained: DrainedWorker) -> Drain {
-    Drain {
-        since_unix_ms: drained.since.as_millis(),
-        principal: drained.by,
-        note: drained.note,
-    }
+    Drain { since_unix_ms: drained.since.as_millis(), principal: drained.by, note: drained.note }
 }
 
 /// Returns the queues of a worker without those that go without saying. The queue of nodes is shown only if the worker has no other.

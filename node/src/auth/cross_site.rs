@@ -76,10 +76,7 @@ impl AllowedHosts {
         }
         if is_cross_site(&request.headers, host.as_ref()) && !is_page_navigation(request) {
             let origin = request.headers.get(ORIGIN).and_then(|origin| origin.to_str().ok());
-            let (origin, host) = (
-                origin.unwrap_or("missing"),
-                host.as_ref().map_or("missing", Authority::as_str),
-            );
+            let (origin, host) = (origin.unwrap_or("missing"), host.as_ref().map_or("missing", Authority::as_str));
             let text = format!(
                 "the request comes from a page of another site: Origin is {origin:.200}, Host is {host:.200}; a reverse proxy must keep Host \
                  with its port"
@@ -109,9 +106,7 @@ fn is_cross_site(headers: &HeaderMap, host: Option<&Authority>) -> bool {
     };
     let by_fetch = headers.get_all(SEC_FETCH_SITE).iter();
     headers.get_all(ORIGIN).iter().any(|value| !is_own(value.as_bytes()))
-        || by_fetch
-            .map(|site| site.as_bytes())
-            .any(|site| !matches!(site, b"same-origin" | b"none"))
+        || by_fetch.map(|site| site.as_bytes()).any(|site| !matches!(site, b"same-origin" | b"none"))
 }
 
 /// Whether a browser opens a page of the dashboard. Links in notifications and chats work, because such a request changes nothing, and the
@@ -173,10 +168,7 @@ mod tests {
                 "{version:?} {method} {kind:?}"
             );
         }
-        assert_eq!(
-            response_status(Version::HTTP_2, "POST", "/sched.worker.v1.WorkerGateway/Work", &[grpc]),
-            200
-        );
+        assert_eq!(response_status(Version::HTTP_2, "POST", "/sched.worker.v1.WorkerGateway/Work", &[grpc]), 200);
         assert_eq!(response_status(Version::HTTP_11, "GET", "/livez", &[]), 200);
     }
 
@@ -205,11 +197,7 @@ mod tests {
             ("", 421),
             ("a b", 421),
         ] {
-            assert_eq!(
-                response_status(Version::HTTP_11, "GET", "/metrics", &[("host", host)]),
-                status,
-                "{host}"
-            );
+            assert_eq!(response_status(Version::HTTP_11, "GET", "/metrics", &[("host", host)]), status, "{host}");
         }
         let grpc = ("content-type", "application/grpc");
         let call = |authority: &str, more: &[(&str, &str)]| {
@@ -219,21 +207,14 @@ mod tests {
         assert_eq!(call("sched.internal", &[]), 200);
         assert_eq!(call("example.org:7400", &[]), 421);
         assert_eq!(call("127.0.0.1:7400", &[("host", "example.org")]), 421);
-        assert_eq!(
-            call("127.0.0.1:7400", &[("host", "127.0.0.1:7400"), ("host", "example.org")]),
-            421
-        );
+        assert_eq!(call("127.0.0.1:7400", &[("host", "127.0.0.1:7400"), ("host", "example.org")]), 421);
     }
 
     #[test]
     fn cross_site_navigation_may_open_dashboard_pages_only() {
         let host = ("host", "127.0.0.1:7400");
-        let visit = [
-            host,
-            ("sec-fetch-site", "cross-site"),
-            ("sec-fetch-mode", "navigate"),
-            ("sec-fetch-dest", "document"),
-        ];
+        let visit =
+            [host, ("sec-fetch-site", "cross-site"), ("sec-fetch-mode", "navigate"), ("sec-fetch-dest", "document")];
         let framed = [visit[0], visit[1], visit[2], ("sec-fetch-dest", "iframe")];
         let fetched = [visit[0], visit[1], ("sec-fetch-mode", "no-cors"), visit[3]];
         for (method, path, headers, status) in [
@@ -272,17 +253,10 @@ mod tests {
             (&[("sec-fetch-site", "none")], 200),
             (&[("sec-fetch-site", "same-site")], 403),
             (&[("sec-fetch-site", "cross-site")], 403),
-            (
-                &[("origin", "http://127.0.0.1:7400"), ("sec-fetch-site", "cross-site")],
-                403,
-            ),
+            (&[("origin", "http://127.0.0.1:7400"), ("sec-fetch-site", "cross-site")], 403),
         ] {
             let all = [&[host], headers].concat();
-            assert_eq!(
-                response_status(Version::HTTP_11, "GET", "/metrics", &all),
-                status,
-                "{headers:?}"
-            );
+            assert_eq!(response_status(Version::HTTP_11, "GET", "/metrics", &all), status, "{headers:?}");
         }
     }
 }

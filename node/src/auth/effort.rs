@@ -31,10 +31,7 @@ pub(crate) struct WorkLimiter {
 
 impl Default for WorkLimiter {
     fn default() -> Self {
-        Self {
-            threads: Arc::new(FairSemaphore::new(THREADS_MAX)),
-            memory: Arc::new(Semaphore::new(MEMORY_BYTES_MAX)),
-        }
+        Self { threads: Arc::new(FairSemaphore::new(THREADS_MAX)), memory: Arc::new(Semaphore::new(MEMORY_BYTES_MAX)) }
     }
 }
 
@@ -128,9 +125,6 @@ mod tests {
         }
         assert!(poll!(Box::pin(effort.threads.acquire(CommandOrigin(2)))).is_pending());
         ends.pop();
-        assert_eq!(
-            effort.run_each(caller, vec![1, 2, 3], |n| 2 * n).await.unwrap(),
-            [2, 4, 6]
-        );
+        assert_eq!(effort.run_each(caller, vec![1, 2, 3], |n| 2 * n).await.unwrap(), [2, 4, 6]);
     }
 }

@@ -33,13 +33,8 @@ impl Default for FairSemaphore {
 
 impl FairSemaphore {
     pub(crate) fn new(permits: usize) -> Self {
-        let state = State {
-            free: permits,
-            waiting: FairQueue::default(),
-        };
-        Self {
-            state: Mutex::new(state),
-        }
+        let state = State { free: permits, waiting: FairQueue::default() };
+        Self { state: Mutex::new(state) }
     }
 
     /// Waits for a permit.
@@ -54,19 +49,13 @@ impl FairSemaphore {
             if state.free > 0 {
                 state.free -= 1;
                 drop(state);
-                return Permit {
-                    semaphore: this,
-                    ticket: None,
-                };
+                return Permit { semaphore: this, ticket: None };
             }
             let (grant, granted) = oneshot::channel();
             (state.waiting.push(flow, 1, grant), granted)
         };
         // Dropped while it waits, it leaves the queue.
-        let permit = Permit {
-            semaphore: this,
-            ticket: Some(ticket),
-        };
+        let permit = Permit { semaphore: this, ticket: Some(ticket) };
         // Only the grant takes the sender out of the queue.
         let _ = granted.await;
         permit

@@ -74,12 +74,7 @@ pub(crate) struct Caller {
 impl Caller {
     /// Returns a caller without an address and a trace.
     pub(crate) fn from_access(access: Access) -> Self {
-        Self {
-            principal: access.principal,
-            access,
-            address: None,
-            trace: None,
-        }
+        Self { principal: access.principal, access, address: None, trace: None }
     }
 
     /// Returns what the caller may do according to the tables that a call reads.
@@ -98,9 +93,7 @@ fn check_permission(view: &impl View, principal: Principal, call: Call) -> Resul
 }
 
 fn unauthenticated(problem: impl Into<String>) -> Rejection {
-    Rejection::Unauthenticated {
-        problem: problem.into(),
-    }
+    Rejection::Unauthenticated { problem: problem.into() }
 }
 
 /// What the gate remembers between calls. It is lost with the process.
@@ -171,9 +164,7 @@ struct Identity {
 /// The token is damaged, unknown, revoked or expired.
 pub(crate) fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Access, Status> {
     let known = parse_bearer(bearer).and_then(|token| identify(&shared.replica.shared_view(), &shared.keys, &token));
-    known
-        .map(|known| known.access)
-        .map_err(|refusal| status::from_reject(&refusal))
+    known.map(|known| known.access).map_err(|refusal| status::from_reject(&refusal))
 }
 
 /// Authenticates the caller of the HTTP API or the dashboard before the body of its request is read, and returns what it may do. The gate checks
@@ -225,11 +216,7 @@ fn bearer_token(headers: &HeaderMap) -> Result<Token, Rejection> {
 }
 
 fn parse_bearer(bearer: &str) -> Result<Token, Rejection> {
-    let token = if bearer.starts_with("sched_") {
-        bearer.parse()
-    } else {
-        Token::from_authorization(bearer)
-    };
+    let token = if bearer.starts_with("sched_") { bearer.parse() } else { Token::from_authorization(bearer) };
     token.map_err(|problem| unauthenticated(problem.to_string()))
 }
 
@@ -244,10 +231,7 @@ fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Re
 fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Rejection> {
     let record = state::access_token(view, token.id).or_stop();
     // First, because only the holder may know more about the token.
-    if record
-        .as_ref()
-        .is_some_and(|record| !SecretHash(record.hash).matches(token))
-    {
+    if record.as_ref().is_some_and(|record| !SecretHash(record.hash).matches(token)) {
         return Err(unauthenticated("the token's secret is wrong; copy the token again"));
     }
     let access = Access::read(view, Principal::Token(token.id)).or_stop()?;
@@ -270,10 +254,7 @@ fn admin_principal(view: &impl View, keys: &Keys, token: &Token) -> Result<Princ
         None if trust.invalid.contains(&fingerprint) => {
             Err(unauthenticated("the cluster key was replaced; use the new one"))
         }
-        None => Err(Rejection::overloaded(
-            "the cluster has not recorded its new key yet",
-            500,
-        )),
+        None => Err(Rejection::overloaded("the cluster has not recorded its new key yet", 500)),
     }
 }
 
@@ -409,9 +390,7 @@ struct RequestSender {
 /// Returns where a request comes from, and writes the client's address into its headers. Removes what only members may say.
 fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> RequestSender {
     let connection = request.extensions().get::<Arc<Connection>>().cloned();
-    let on_member = connection
-        .as_ref()
-        .is_some_and(|connection| connection.is_member(shared));
+    let on_member = connection.as_ref().is_some_and(|connection| connection.is_member(shared));
     let headers = request.headers_mut();
     if !on_member {
         for name in [FORWARDED_FOR, CLIENT_ORIGIN_KEY, CLIENT_ADDRESS_KEY] {
@@ -426,11 +405,7 @@ fn resolve_sender<B>(shared: &SharedNodeState, request: &mut Request<B>) -> Requ
     if let Some(value) = value.filter(|_| !is_member) {
         headers.insert(CLIENT_ADDRESS_KEY, value);
     }
-    RequestSender {
-        address,
-        is_forwarded: headers.contains_key(FORWARDED_FOR),
-        is_member,
-    }
+    RequestSender { address, is_forwarded: headers.contains_key(FORWARDED_FOR), is_member }
 }
 
 /// Authenticates the caller and checks that it may make the call. An error names the caller, if its token is valid.
@@ -442,9 +417,8 @@ async fn admit(
 ) -> Result<Caller, (Option<Principal>, Rejection)> {
     let nobody = |refusal| (None, refusal);
     let token = bearer_token(headers).map_err(nobody)?;
-    let Identity { access, token } = identify_retrying_after_catch_up(&auth.shared, &token, sender)
-        .await
-        .map_err(nobody)?;
+    let Identity { access, token } =
+        identify_retrying_after_catch_up(&auth.shared, &token, sender).await.map_err(nobody)?;
     let principal = access.principal;
     let refused = |refusal| (Some(principal), refusal);
     access.check_call(call, None).map_err(refused)?;
@@ -453,9 +427,7 @@ async fn admit(
         let is_limited = auth.shared.replica.watch_role().borrow().leading;
         if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
             let mut rates = auth.rates.lock();
-            rates
-                .try_acquire(id, most, auth.shared.clock.since_boot())
-                .map_err(refused)?;
+            rates.try_acquire(id, most, auth.shared.clock.since_boot()).map_err(refused)?;
         }
     }
     Ok(Caller {
@@ -463,9 +435,7 @@ async fn admit(
         access: access.for_call(call),
         address: sender.address,
         // A trace that cannot be read counts as none.
-        trace: headers
-            .get(TRACEPARENT)
-            .and_then(|value| value.to_str().ok()?.parse().ok()),
+        trace: headers.get(TRACEPARENT).and_then(|value| value.to_str().ok()?.parse().ok()),
     })
 }
 
@@ -501,9 +471,7 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
         _ => StatusCode::NOT_FOUND,
     };
     let text = format!("{}\n", status.message());
-    (code, [(header::WWW_AUTHENTICATE, "Bearer")], text)
-        .into_response()
-        .map(Body::new)
+    (code, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response().map(Body::new)
 }
 
 /// Waits until a caller may no longer make a call, and returns the refusal. Checks when access records change, and every few seconds.
@@ -527,10 +495,7 @@ pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     call: Call,
     answers: impl Stream<Item = Result<T, Status>> + Send + 'static,
 ) -> impl Stream<Item = Result<T, Status>> + Send {
-    end_stream_on(
-        answers,
-        async move { wait_for_revocation(&shared, principal, call).await },
-    )
+    end_stream_on(answers, async move { wait_for_revocation(&shared, principal, call).await })
 }
 
 /// Passes on the items of a stream until `end` completes, whose result is the last one.

@@ -47,12 +47,7 @@ pub(crate) struct Challenge {
 impl Challenge {
     pub(crate) fn new(redirect_url: String) -> Self {
         let [state, nonce, verifier] = std::array::from_fn(|_| BASE64URL_NOPAD.encode(&rand::random::<[u8; 32]>()));
-        Self {
-            state,
-            nonce,
-            verifier,
-            redirect_url,
-        }
+        Self { state, nonce, verifier, redirect_url }
     }
 }
 
@@ -92,17 +87,12 @@ impl Discovery {
     /// Returns the provider's page at which a sign-on begins.
     pub(crate) fn authorization_url(&self, provider: &Provider, challenge: &Challenge) -> Result<Url, String> {
         // Some providers refuse a scope that they do not know.
-        let usual = ["email", "profile", "groups"]
-            .into_iter()
-            .filter(|scope| match &self.scopes_supported {
-                Some(known) => known.iter().any(|known| known == scope),
-                None => *scope != "groups",
-            });
-        let scopes: Vec<&str> = ["openid"]
-            .into_iter()
-            .chain(usual)
-            .chain(provider.scopes.iter().map(String::as_str))
-            .collect();
+        let usual = ["email", "profile", "groups"].into_iter().filter(|scope| match &self.scopes_supported {
+            Some(known) => known.iter().any(|known| known == scope),
+            None => *scope != "groups",
+        });
+        let scopes: Vec<&str> =
+            ["openid"].into_iter().chain(usual).chain(provider.scopes.iter().map(String::as_str)).collect();
         let mut url = secure_url(&self.authorization_endpoint)?;
         url.query_pairs_mut().extend_pairs([
             ("response_type", "code"),
@@ -111,10 +101,7 @@ impl Discovery {
             ("scope", &scopes.join(" ")),
             ("state", &challenge.state),
             ("nonce", &challenge.nonce),
-            (
-                "code_challenge",
-                &BASE64URL_NOPAD.encode(digest(&SHA256, challenge.verifier.as_bytes()).as_ref()),
-            ),
+            ("code_challenge", &BASE64URL_NOPAD.encode(digest(&SHA256, challenge.verifier.as_bytes()).as_ref())),
             ("code_challenge_method", "S256"),
         ]);
         Ok(url)
@@ -133,18 +120,14 @@ impl Discovery {
         let keys = fetch(Method::GET, &self.jwks_uri, |request| request).await?;
         let claims = id_token::verify(&tokens.id_token, &keys, provider, &challenge.nonce, now)
             .map_err(|problem| format!("the ID token {problem}"))?;
-        let mut identity = Identity {
-            subject: claims["sub"].as_str().unwrap_or_default().to_owned(),
-            ..Identity::default()
-        };
+        let mut identity =
+            Identity { subject: claims["sub"].as_str().unwrap_or_default().to_owned(), ..Identity::default() };
         identity.add_claims(&claims, provider);
         if let Some(url) = &self.userinfo_endpoint {
             // Rules only add rights, so it is safe to continue without these claims.
             match fetch::<Value>(Method::GET, url, |request| request.bearer_auth(&tokens.access_token)).await {
                 Ok(more) if more["sub"] == claims["sub"] => identity.add_claims(&more, provider),
-                Ok(_) => identity
-                    .notes
-                    .push("The userinfo endpoint describes another subject.".to_owned()),
+                Ok(_) => identity.notes.push("The userinfo endpoint describes another subject.".to_owned()),
                 Err(problem) => identity.notes.push(format!("Further claims are missing: {problem}.")),
             }
         }
@@ -168,15 +151,12 @@ impl Discovery {
         // The body is preferred: providers disagree on whether Basic has encoded values.
         let mut methods = self.token_endpoint_auth_methods_supported.iter().flatten();
         if secret.is_none() || methods.any(|method| method == "client_secret_post") {
-            form.append_pair("client_id", id)
-                .extend_pairs(secret.map(|secret| ("client_secret", secret)));
+            form.append_pair("client_id", id).extend_pairs(secret.map(|secret| ("client_secret", secret)));
         } else {
             let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
             request = request.basic_auth(encode(id), secret.map(encode));
         }
-        request
-            .header(header::CONTENT_TYPE, "application/x-www-form-urlencoded")
-            .body(form.finish())
+        request.header(header::CONTENT_TYPE, "application/x-www-form-urlencoded").body(form.finish())
     }
 }
 
@@ -207,9 +187,7 @@ impl Identity {
             _ if name.len() > sched_core::limits::NAME_BYTES_MAX => {}
             Value::Null => {}
             Value::Array(items) => items.iter().for_each(|item| self.add_claim(name, item)),
-            Value::Object(parts) => parts
-                .iter()
-                .for_each(|(key, part)| self.add_claim(&format!("{name}.{key}"), part)),
+            Value::Object(parts) => parts.iter().for_each(|(key, part)| self.add_claim(&format!("{name}.{key}"), part)),
             Value::String(text) => drop(self.claims.insert((name.to_owned(), text.clone()))),
             other => drop(self.claims.insert((name.to_owned(), other.to_string()))),
         }
@@ -217,20 +195,15 @@ impl Identity {
 }
 
 fn secure_url(text: &str) -> Result<Url, String> {
-    let url = Url::parse(text)
-        .ok()
-        .filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)));
+    let url =
+        Url::parse(text).ok().filter(|url| url.scheme() == "https" || (url.scheme() == "http" && is_loopback(url)));
     url.ok_or_else(|| {
-        format!(
-            "{:?} is not an https address; expected for example https://id.example.org",
-            shortened_to(text, 256)
-        )
+        format!("{:?} is not an https address; expected for example https://id.example.org", shortened_to(text, 256))
     })
 }
 
 fn is_loopback(url: &Url) -> bool {
-    url.host_str()
-        .is_some_and(|host| sched_trust::is_loopback(&format!("{host}:0")))
+    url.host_str().is_some_and(|host| sched_trust::is_loopback(&format!("{host}:0")))
 }
 
 /// Returns the client for an address. It uses the proxy of the environment, except for this machine.
@@ -256,9 +229,7 @@ async fn fetch<T: DeserializeOwned>(
 ) -> Result<T, String> {
     let url = secure_url(url)?;
     let failed = |error: reqwest::Error| format!("{url} does not answer: {}", format_error_chain(&error.without_url()));
-    let request = client_for(&url)?
-        .request(method, url.clone())
-        .header(header::ACCEPT, "application/json");
+    let request = client_for(&url)?.request(method, url.clone()).header(header::ACCEPT, "application/json");
     let mut response = complete(request).send().await.map_err(failed)?;
     let mut body = Vec::new();
     while let Some(chunk) = response.chunk().await.map_err(failed)? {
@@ -269,9 +240,7 @@ async fn fetch<T: DeserializeOwned>(
     }
     if !response.status().is_success() {
         let error: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let parts = ["error", "error_description"]
-            .into_iter()
-            .filter_map(|name| error[name].as_str());
+        let parts = ["error", "error_description"].into_iter().filter_map(|name| error[name].as_str());
         let reason: String = parts.map(|part| format!(": {part:.300}")).collect();
         return Err(format!("{url} answers {}{reason}", response.status()));
     }

@@ -25,9 +25,7 @@ tokio::task_local! {
 
 /// Whether the current call reads the tables as they are, without asking a quorum.
 pub(crate) fn reads_skip_quorum_check() -> bool {
-    READS_SKIP_QUORUM_CHECK
-        .try_with(|unconfirmed| *unconfirmed)
-        .unwrap_or_default()
+    READS_SKIP_QUORUM_CHECK.try_with(|unconfirmed| *unconfirmed).unwrap_or_default()
 }
 
 /// Runs a call that reads the tables as they are, if `unconfirmed` is set.
@@ -79,10 +77,7 @@ impl Connection {
 
     /// Returns what stands for all connections of a token. Its origin is the same on each node.
     pub(crate) fn for_token(id: u64) -> Self {
-        Self {
-            origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())),
-            ..Self::default()
-        }
+        Self { origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())), ..Self::default() }
     }
 
     /// Returns the client's address. A connection within the process has none.
@@ -182,13 +177,8 @@ impl CallSource {
             Self::Here(connection) => Some(connection),
             Self::Elsewhere(_) | Self::Nowhere => None,
         };
-        let of_it = connection
-            .as_ref()
-            .map_or(0, |c| c.calls.fetch_add(1, Ordering::Relaxed));
-        let admitted = CallPermit {
-            connection,
-            _permit: permit,
-        };
+        let of_it = connection.as_ref().map_or(0, |c| c.calls.fetch_add(1, Ordering::Relaxed));
+        let admitted = CallPermit { connection, _permit: permit };
         if of_it > calls.available_permits() {
             return Err("too many calls of this client are in progress on this node");
         }
@@ -216,10 +206,7 @@ mod tests {
     use super::*;
 
     fn connection(origin: u64) -> Arc<Connection> {
-        Arc::new(Connection {
-            origin: CommandOrigin(origin),
-            ..Connection::default()
-        })
+        Arc::new(Connection { origin: CommandOrigin(origin), ..Connection::default() })
     }
 
     #[test]
@@ -230,10 +217,7 @@ mod tests {
         let mut held: Vec<_> = (0..200).filter_map(|_| admit(&flood).ok()).collect();
         assert_eq!(held.len(), 50);
         held.push(admit(&other).unwrap());
-        assert_eq!(
-            admit(&flood).unwrap_err(),
-            "too many calls of this client are in progress on this node"
-        );
+        assert_eq!(admit(&flood).unwrap_err(), "too many calls of this client are in progress on this node");
         held.clear();
         assert_eq!(flood.calls.load(Ordering::Relaxed), 0);
         assert!(admit(&flood).is_ok(), "its calls have ended");
@@ -254,12 +238,7 @@ mod tests {
         let origin = |connection, flow| CallSource::Here(connection).with_token_connection(flow).origin();
         assert_eq!(origin(connection(1), flow()), origin(connection(2), flow()));
         assert_ne!(origin(connection(1), None), origin(connection(2), None));
-        assert_eq!(
-            CallSource::Elsewhere(CommandOrigin(9))
-                .with_token_connection(flow())
-                .origin(),
-            CommandOrigin(9)
-        );
+        assert_eq!(CallSource::Elsewhere(CommandOrigin(9)).with_token_connection(flow()).origin(), CommandOrigin(9));
     }
 
     #[test]
@@ -268,18 +247,11 @@ mod tests {
         let origin = |headers: &HeaderMap| CallSource::from_request(headers, Some(&here)).origin();
         let mut headers = HeaderMap::new();
         headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("9"));
-        assert_eq!(
-            origin(&headers),
-            CommandOrigin(7),
-            "the header counts only in forwarded calls"
-        );
+        assert_eq!(origin(&headers), CommandOrigin(7), "the header counts only in forwarded calls");
         headers.insert(FORWARDED_FOR, HeaderValue::from_static("1,1"));
         assert_eq!(origin(&headers), CommandOrigin(9));
         headers.insert(CLIENT_ORIGIN_KEY, HeaderValue::from_static("nonsense"));
         assert_eq!(origin(&headers), CommandOrigin(7));
-        assert_eq!(
-            CallSource::from_request(&HeaderMap::new(), None).origin(),
-            CommandOrigin(0)
-        );
+        assert_eq!(CallSource::from_request(&HeaderMap::new(), None).origin(), CommandOrigin(0));
     }
 }

@@ -94,10 +94,7 @@ impl Upload {
     /// # Errors
     /// A part was not accepted.
     pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), String> {
-        self.parts
-            .wait_for_capacity(CONCURRENT_PARTS_MAX)
-            .await
-            .map_err(|e| e.to_string())?;
+        self.parts.wait_for_capacity(CONCURRENT_PARTS_MAX).await.map_err(|e| e.to_string())?;
         self.parts.put(bytes);
         Ok(())
     }
@@ -157,10 +154,9 @@ fn newest_backup<'a>(names: impl Iterator<Item = &'a str>) -> Result<&'a str, St
     match by_cluster.into_values().collect::<Vec<_>>()[..] {
         [] => Err("the folder has no backup".to_owned()),
         [name] => Ok(name),
-        ref names => Err(format!(
-            "the folder has backups of several clusters; add the name of one: {}",
-            names.join(", ")
-        )),
+        ref names => {
+            Err(format!("the folder has backups of several clusters; add the name of one: {}", names.join(", ")))
+        }
     }
 }
 
@@ -178,13 +174,7 @@ mod tests {
 
     #[test]
     fn only_the_oldest_backups_of_this_cluster_are_deleted() {
-        let names = [
-            "sched-a-3.backup",
-            "sched-a-1.backup",
-            "sched-b-0.backup",
-            "sched-a-2.backup",
-            "sched-a-0.txt",
-        ];
+        let names = ["sched-a-3.backup", "sched-a-1.backup", "sched-b-0.backup", "sched-a-2.backup", "sched-a-0.txt"];
         let excess = |keep| excess_backups(names.map(str::to_owned).to_vec(), "sched-a-", keep);
         assert_eq!(excess(1), ["sched-a-1.backup", "sched-a-2.backup"]);
         assert!(excess(3).is_empty() && excess(9).is_empty());
@@ -206,10 +196,7 @@ mod tests {
         for at in [1, 900, 901, 2, 3] {
             std::fs::write(folder.path().join(store.backup_name(at)), "state").unwrap();
         }
-        assert_eq!(
-            store.prune(&store.backup_name(3), 2).await.unwrap(),
-            [store.backup_name(1)]
-        );
+        assert_eq!(store.prune(&store.backup_name(3), 2).await.unwrap(), [store.backup_name(1)]);
     }
 
     #[tokio::test]
@@ -229,10 +216,7 @@ mod tests {
         let archive = folder.path().join("archive");
         std::fs::create_dir(&archive).unwrap();
         std::fs::write(archive.join(store.backup_name(0)), "state").unwrap();
-        assert_eq!(
-            store.prune(&store.backup_name(3), 1).await.unwrap(),
-            ["sched-01234567-00000000000001.backup"]
-        );
+        assert_eq!(store.prune(&store.backup_name(3), 1).await.unwrap(), ["sched-01234567-00000000000001.backup"]);
         let left: Vec<_> = std::fs::read_dir(folder.path()).unwrap().collect();
         assert_eq!(left.len(), 2, "{left:?}");
         assert!(Store::open("backups", "0").is_err() && Store::open("ftp://x", "0").is_err());

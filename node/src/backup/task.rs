@@ -88,10 +88,7 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
         without_key: order.without_key,
         passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
     };
-    let (to, cluster) = (
-        order.backup.clone(),
-        cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()),
-    );
+    let (to, cluster) = (order.backup.clone(), cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()));
     // A folder on a file server that does not answer blocks its thread.
     let store = offload(move || Store::open(&to, &cluster)).await;
     let store = store.map_err(|status| status.message().to_owned())??;

@@ -81,11 +81,7 @@ mod tests {
     fn default_memory_is_a_bounded_share_of_available_memory() {
         let bytes = resolve_memory_bytes(None).unwrap();
         assert!((StorageOptions::MEMORY_BYTES_MIN..=StorageOptions::MEMORY_BYTES_DEFAULT).contains(&bytes));
-        assert_eq!(
-            resolve_memory_bytes(Some(String::new())).unwrap(),
-            bytes,
-            "a variable can be set but empty"
-        );
+        assert_eq!(resolve_memory_bytes(Some(String::new())).unwrap(), bytes, "a variable can be set but empty");
         assert_eq!(resolve_memory_bytes(Some("1G".into())).unwrap(), 1 << 30);
     }
 
@@ -104,11 +100,7 @@ mod tests {
         assert_eq!(limit("0::/box/node\n"), Some(700));
         assert_eq!(limit("0::/\n"), None);
         write("memory/memory.limit_in_bytes", "500\n");
-        assert_eq!(
-            limit("4:cpu,memory:/docker/1234\n0::/\n"),
-            Some(500),
-            "the path is that of the host"
-        );
+        assert_eq!(limit("4:cpu,memory:/docker/1234\n0::/\n"), Some(500), "the path is that of the host");
         assert_eq!(limit("4:cpu:/docker/1234\n"), None);
     }
 }

@@ -154,13 +154,10 @@ impl Config {
     pub fn resolve(settings: Settings) -> Result<Self, ConfigError> {
         let common = settings.common;
         let mail = MailConfig::resolve(&common)?;
-        let data_dir = settings
-            .data_dir
-            .filter(|d| !d.as_os_str().is_empty())
-            .ok_or(ConfigError::Missing {
-                setting: "data_dir",
-                hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
-            })?;
+        let data_dir = settings.data_dir.filter(|d| !d.as_os_str().is_empty()).ok_or(ConfigError::Missing {
+            setting: "data_dir",
+            hint: "give --data-dir FOLDER, or set SCHED_DATA_DIR",
+        })?;
         let join = check_member_addresses("join", settings.join)?;
         let listen = bind_address("listen", settings.listen, &join, PORT_DEFAULT)?;
         let peer_listen = bind_address("peer_listen", settings.peer_listen, &join, PEER_PORT_DEFAULT)?;
@@ -263,8 +260,7 @@ impl Config {
     /// The settings allow commands that a node must not run.
     pub fn restrict_tasks(&mut self, is_dev: bool) -> Result<(), ConfigError> {
         let is_own = is_dev || self.is_private();
-        self.owner
-            .restrict_to_node(rustix::process::geteuid().is_root(), is_own)
+        self.owner.restrict_to_node(rustix::process::geteuid().is_root(), is_own)
     }
 
     /// Whether the node's worker takes tasks of users.
@@ -274,10 +270,8 @@ impl Config {
 
     /// Returns the operator's own certificate for browsers, if one is set.
     pub fn web_certificate_files(&self) -> Option<WebCertificateFiles> {
-        (!self.tls_cert.as_os_str().is_empty()).then(|| WebCertificateFiles {
-            certificate: self.tls_cert.clone(),
-            key: self.tls_key.clone(),
-        })
+        (!self.tls_cert.as_os_str().is_empty())
+            .then(|| WebCertificateFiles { certificate: self.tls_cert.clone(), key: self.tls_key.clone() })
     }
 
     /// Fills in the ports the system chose, when port 0 was asked for.
@@ -308,10 +302,8 @@ fn bind_address(
         return Ok(SocketAddr::new(local_ip_towards(join), port_default));
     };
     let expected = "expected host:port, for example 127.0.0.1:7400";
-    let found = value
-        .to_socket_addrs()
-        .map_err(|e| invalid_setting(setting, &value, format!("{e}; {expected}")))?
-        .next();
+    let found =
+        value.to_socket_addrs().map_err(|e| invalid_setting(setting, &value, format!("{e}; {expected}")))?.next();
     found.ok_or_else(|| invalid_setting(setting, &value, format!("resolves to no address; {expected}")))
 }
 
@@ -371,11 +363,9 @@ fn parse_web_host_names(values: Vec<String>) -> Result<Vec<String>, ConfigError>
     let given = values.filter(|value| !value.is_empty());
     let checked = given.map(|name| match is_name(&name) {
         true => Ok(name),
-        false => Err(invalid_setting(
-            "web_names",
-            &name,
-            "expected a name without a port, for example sched.example.org",
-        )),
+        false => {
+            Err(invalid_setting("web_names", &name, "expected a name without a port, for example sched.example.org"))
+        }
     });
     checked.collect()
 }
@@ -386,11 +376,7 @@ fn web_url(value: String) -> Result<String, ConfigError> {
     if url.is_empty() || (is_http_url(url) && !url.contains(['?', '#', ';'])) {
         return Ok(url.to_owned());
     }
-    Err(invalid_setting(
-        "web_url",
-        &value,
-        "expected an address such as https://sched.example.org",
-    ))
+    Err(invalid_setting("web_url", &value, "expected an address such as https://sched.example.org"))
 }
 
 fn resolve_name(value: Option<String>, advertise: &str) -> Result<String, ConfigError> {

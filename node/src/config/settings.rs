@@ -50,12 +50,7 @@ pub struct Settings {
     pub web_url: Option<String>,
 
     /// Peer addresses of all initial members, the same list on each of them. Read only while the data folder belongs to no cluster.
-    #[arg(
-        long,
-        env = "SCHED_INITIAL_CLUSTER",
-        value_name = "HOST:PORT,…",
-        value_delimiter = ','
-    )]
+    #[arg(long, env = "SCHED_INITIAL_CLUSTER", value_name = "HOST:PORT,…", value_delimiter = ',')]
     pub initial_cluster: Option<Vec<String>>,
 
     /// Peer addresses of members of an existing cluster, for this new node to join. Cannot be combined with `initial_cluster`.

@@ -3,10 +3,7 @@ use sched_worker::config::{WorkerConfig, WorkerSettings};
 use sched_worker::executors::SmtpTls;
 
 fn base_settings() -> Settings {
-    Settings {
-        data_dir: Some("/tmp/d".into()),
-        ..Settings::default()
-    }
+    Settings { data_dir: Some("/tmp/d".into()), ..Settings::default() }
 }
 
 #[test]
@@ -14,19 +11,10 @@ fn defaults_use_loopback_and_only_data_dir_is_required() {
     let config = Config::resolve(base_settings()).unwrap();
     assert_eq!(config.listen.to_string(), "127.0.0.1:7400");
     assert_eq!(config.peer_listen.to_string(), "127.0.0.1:7500");
-    assert_eq!(
-        (config.advertise.as_str(), config.peer_advertise.as_str()),
-        ("127.0.0.1:7400", "127.0.0.1:7500")
-    );
+    assert_eq!((config.advertise.as_str(), config.peer_advertise.as_str()), ("127.0.0.1:7400", "127.0.0.1:7500"));
     assert_eq!(config.name, config.advertise);
     assert!(config.is_local());
-    assert!(matches!(
-        Config::resolve(Settings::default()),
-        Err(ConfigError::Missing {
-            setting: "data_dir",
-            ..
-        })
-    ));
+    assert!(matches!(Config::resolve(Settings::default()), Err(ConfigError::Missing { setting: "data_dir", .. })));
 }
 
 /// Asserts that the changed settings are rejected with a message that begins with `setting` and contains `part`.
@@ -38,10 +26,7 @@ fn assert_rejected(setting: &str, part: &str, change: impl FnOnce(&mut Settings)
         Err(e) => e.to_string(),
         Ok(_) => panic!("accepted: {settings:?}"),
     };
-    assert!(
-        text.starts_with(setting) && text.contains(part),
-        "{text:?} should name {setting} and say {part:?}"
-    );
+    assert!(text.starts_with(setting) && text.contains(part), "{text:?} should name {setting} and say {part:?}");
 }
 
 #[test]
@@ -127,9 +112,7 @@ fn invalid_setting_is_rejected_with_its_name() {
         settings.common.smtp_ca = Some("/etc/hostname".into());
     });
     for value in ["10ms", "250", "1m"] {
-        assert_rejected("election_timeout", "from 50ms to 30s", |settings| {
-            settings.election_timeout = s(value)
-        });
+        assert_rejected("election_timeout", "from 50ms to 30s", |settings| settings.election_timeout = s(value));
     }
     assert_rejected("disk_reserve", "512M", |settings| settings.disk_reserve = s("512"));
     assert_rejected("memory", "512M", |settings| settings.memory = s("much"));
@@ -143,15 +126,8 @@ fn invalid_setting_is_rejected_with_its_name() {
 
 #[test]
 fn higher_precedence_source_wins_per_setting() {
-    let flags = Settings {
-        listen: Some("127.0.0.1:1".into()),
-        ..Settings::default()
-    };
-    let file = Settings {
-        listen: Some("127.0.0.1:2".into()),
-        slots: Some(3),
-        ..base_settings()
-    };
+    let flags = Settings { listen: Some("127.0.0.1:1".into()), ..Settings::default() };
+    let file = Settings { listen: Some("127.0.0.1:2".into()), slots: Some(3), ..base_settings() };
     let config = Config::resolve(flags.or(file)).unwrap();
     assert_eq!((config.listen.port(), config.slots), (1, 3));
 }
@@ -180,21 +156,13 @@ fn cluster_is_local_only_if_all_addresses_are_loopback() {
         Config::resolve(settings).unwrap().is_private()
     };
     assert!(local(|settings| {
-        settings.initial_cluster = Some(vec![
-            "127.0.0.1:7500".into(),
-            "localhost:7501".into(),
-            "[::1]:7502".into(),
-        ]);
+        settings.initial_cluster = Some(vec!["127.0.0.1:7500".into(), "localhost:7501".into(), "[::1]:7502".into()]);
     }));
     assert!(local(|settings| settings.join = Some(vec!["127.0.0.1:7501".into()])));
     assert!(!local(|settings| settings.advertise = Some("n1:7400".into())));
     assert!(!local(|settings| settings.web_names = Some(vec!["example.org".into()])));
-    assert!(!local(
-        |settings| settings.web_url = Some("https://example.org/sched".into())
-    ));
-    assert!(local(
-        |settings| settings.web_url = Some("https://127.0.0.1:7400".into())
-    ));
+    assert!(!local(|settings| settings.web_url = Some("https://example.org/sched".into())));
+    assert!(local(|settings| settings.web_url = Some("https://127.0.0.1:7400".into())));
     assert!(!local(|settings| {
         settings.initial_cluster = Some(vec!["127.0.0.1:7500".into(), "n2:7500".into()]);
     }));
@@ -204,10 +172,7 @@ fn cluster_is_local_only_if_all_addresses_are_loopback() {
 
 #[test]
 fn a_joining_node_uses_the_address_that_the_others_reach() {
-    let settings = Settings {
-        join: Some(vec!["[::1]:7501".into()]),
-        ..base_settings()
-    };
+    let settings = Settings { join: Some(vec!["[::1]:7501".into()]), ..base_settings() };
     // Without IPv6 it is the other loopback address.
     let config = Config::resolve(settings).unwrap();
     assert!(config.listen.ip().is_loopback());
@@ -225,10 +190,7 @@ fn the_ports_that_the_system_chose_are_advertised() {
     };
     let mut config = Config::resolve(settings).unwrap();
     config.set_bound_addresses("127.0.0.1:41".parse().unwrap(), "127.0.0.1:42".parse().unwrap());
-    assert_eq!(
-        (config.advertise.as_str(), config.peer_advertise.as_str()),
-        ("127.0.0.1:41", "n1:7500")
-    );
+    assert_eq!((config.advertise.as_str(), config.peer_advertise.as_str()), ("127.0.0.1:41", "n1:7500"));
     assert_eq!((config.name.as_str(), config.peer_listen.port()), ("127.0.0.1:41", 42));
 }
 
@@ -237,10 +199,7 @@ fn files_with_unknown_keys_or_other_types_are_refused_with_their_line() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("node.toml");
     for (text, part) in [
-        (
-            "data_dir = '/d'\nlistn = 'x'",
-            "line 2: listn: there is no such setting; did you mean listen?",
-        ),
+        ("data_dir = '/d'\nlistn = 'x'", "line 2: listn: there is no such setting; did you mean listen?"),
         ("slots = 1\nsmtp_tls = 'x'", "line 2: smtp_tls"),
         ("slots = 'many'", "line 1"),
         ("slots = -1", "line 1"),
@@ -259,10 +218,7 @@ fn printed_config_parses_to_same_config() {
     let settings = Settings {
         labels: Some(vec!["zone=a".into(), "disk=ssd".into()]),
         initial_cluster: Some(vec!["127.0.0.1:7500".into()]),
-        common: CommonSettings {
-            log_format: Some(LogFormat::Json),
-            ..CommonSettings::default()
-        },
+        common: CommonSettings { log_format: Some(LogFormat::Json), ..CommonSettings::default() },
         ..base_settings()
     };
     let config = Config::resolve(settings).unwrap();
@@ -278,10 +234,7 @@ fn printed_config_parses_to_same_config() {
 #[test]
 fn join_tokens_are_never_printed() {
     let token = format!("sched_{}_7_{}", "a".repeat(26), "b".repeat(51) + "a");
-    let settings = Settings {
-        token: Some(token.clone().into()),
-        ..base_settings()
-    };
+    let settings = Settings { token: Some(token.clone().into()), ..base_settings() };
     let config = Config::resolve(settings.clone()).unwrap();
     assert_eq!(config.token.as_ref().unwrap().parse().unwrap().id, 7);
     for text in [to_toml(&config), to_json(&config), format!("{config:?} {settings:?}")] {
@@ -304,10 +257,7 @@ fn smtp_relay_is_parsed_into_host_port_and_login() {
         Config::resolve(settings).unwrap().mail.to_relay().unwrap()
     };
     let plain = relay("[::1]:2525", None);
-    assert_eq!(
-        (plain.host.as_str(), plain.port, plain.tls),
-        ("::1", 2525, SmtpTls::StartTls)
-    );
+    assert_eq!((plain.host.as_str(), plain.port, plain.tls), ("::1", 2525, SmtpTls::StartTls));
     assert_eq!(plain.login, None);
     let login = relay("mail.example.org:587", Some("u"));
     assert_eq!(login.login, Some(("u".to_owned(), "/etc/hostname".into())));
@@ -334,11 +284,7 @@ fn settings_table_rows(command: &clap::Command, defaults: &toml::Table) -> Vec<S
         let flag = arg.get_long().unwrap_or_default();
         format!("| `--{flag} {value}` | {default} | {help} |\n").replace("|  |", "| |")
     };
-    command
-        .get_arguments()
-        .filter(|arg| !arg.is_hide_set())
-        .map(row)
-        .collect()
+    command.get_arguments().filter(|arg| !arg.is_hide_set()).map(row).collect()
 }
 
 #[test]
@@ -355,15 +301,10 @@ fn settings_doc_page_lists_every_setting() {
     let mut worker = toml::Table::try_from(WorkerConfig::resolve(settings).unwrap()).unwrap();
     // It has no default.
     worker.remove("join");
-    let worker = settings_table_rows(
-        &WorkerSettings::augment_args(clap::Command::new("schedworker")),
-        &worker,
-    );
+    let worker = settings_table_rows(&WorkerSettings::augment_args(clap::Command::new("schedworker")), &worker);
     let (shared, own): (Vec<_>, Vec<_>) = worker.into_iter().partition(|row| node.contains(row));
-    let shared: Vec<&str> = shared
-        .iter()
-        .filter_map(|row| row.split(['`', ' ']).find(|word| word.starts_with("--")))
-        .collect();
+    let shared: Vec<&str> =
+        shared.iter().filter_map(|row| row.split(['`', ' ']).find(|word| word.starts_with("--"))).collect();
     let listed = format!(
         "## Nodes\n\n{HEAD}{}\n## Stand-alone workers\n\nThese are as for nodes: `{}`. The others:\n\n{HEAD}{}",
         node.concat(),
@@ -387,10 +328,6 @@ fn help_texts_contain_no_rustdoc_links() {
     for argument in settings_command().get_arguments() {
         let help = argument.get_long_help().or(argument.get_help());
         let help = help.map(ToString::to_string).unwrap_or_default();
-        assert!(
-            !help.contains("<http") && !help.contains("]("),
-            "{}: {help}",
-            argument.get_id()
-        );
+        assert!(!help.contains("<http") && !help.contains("]("), "{}: {help}", argument.get_id());
     }
 }

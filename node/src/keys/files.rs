@@ -26,10 +26,7 @@ pub(crate) struct KeyFolder {
 
 impl KeyFolder {
     pub(super) fn new(data: &Path) -> Self {
-        Self {
-            data: data.to_owned(),
-            path: data.join("keys"),
-        }
+        Self { data: data.to_owned(), path: data.join("keys") }
     }
 
     /// Returns the node's own key, which is created at the first start.
@@ -110,10 +107,6 @@ impl KeyFolder {
     }
 
     fn io_error(&self, action: &'static str, source: io::Error) -> TrustError {
-        TrustError::Io {
-            path: self.path.clone(),
-            action,
-            source,
-        }
+        TrustError::Io { path: self.path.clone(), action, source }
     }
 }

@@ -25,11 +25,8 @@ fn trust(keys: &[(u32, &ClusterKey)]) -> ClusterKeyRecord {
 fn config(dir: &TempDir, key: &ClusterKey) -> Config {
     let file = dir.path().join("given.key");
     key.save(&file).unwrap();
-    let settings = Settings {
-        data_dir: Some(dir.path().join("data")),
-        cluster_key_file: Some(file),
-        ..Settings::default()
-    };
+    let settings =
+        Settings { data_dir: Some(dir.path().join("data")), cluster_key_file: Some(file), ..Settings::default() };
     Config::resolve(settings).unwrap()
 }
 
@@ -41,10 +38,7 @@ fn files(config: &Config) -> Vec<String> {
 }
 
 fn epochs(keys: &Keys) -> Vec<(u32, Fingerprint)> {
-    keys.all_cluster_keys()
-        .into_iter()
-        .map(|(epoch, key)| (epoch, key.fingerprint()))
-        .collect()
+    keys.all_cluster_keys().into_iter().map(|(epoch, key)| (epoch, key.fingerprint())).collect()
 }
 
 #[tokio::test]
@@ -76,12 +70,9 @@ async fn non_local_node_does_not_start_without_a_key() {
     let config = Config::resolve(settings).unwrap();
     for is_member in [false, true] {
         let error = Keys::load(&config, NODE, is_member).await.err().unwrap().to_string();
-        for remedy in [
-            "schednode key > cluster.key",
-            "--cluster-key-file",
-            "schedcli token create",
-            "the command that it prints",
-        ] {
+        for remedy in
+            ["schednode key > cluster.key", "--cluster-key-file", "schedcli token create", "the command that it prints"]
+        {
             assert!(error.contains(remedy), "{error}");
         }
     }
@@ -107,10 +98,7 @@ async fn replaced_keys_stay_until_they_are_invalid() {
     assert!(!again.sync_with_valid_keys_record(&trust(&[(3, &new)])).unwrap());
     assert_eq!(epochs(&again), [(3, new.fingerprint())]);
     assert_eq!(files(&config), ["cluster.key", "node.key"]);
-    assert_eq!(
-        Keys::load(&config, NODE, true).await.unwrap().fingerprint(),
-        new.fingerprint()
-    );
+    assert_eq!(Keys::load(&config, NODE, true).await.unwrap().fingerprint(), new.fingerprint());
 }
 
 #[test]
@@ -131,42 +119,12 @@ fn keys_are_synced_with_the_trust_record() {
     let table: &[(&str, Epochs<'_>, Epochs<'_>, Epochs<'_>, bool)] = &[
         ("no record yet", &[(0, &a)], &[], &[(0, &a)], false),
         ("recorded", &[(0, &a)], &[(0, &a)], &[(0, &a)], false),
-        (
-            "a wrong guess",
-            &[(0, &a), (1, &b)],
-            &[(4, &a), (5, &b)],
-            &[(4, &a), (5, &b)],
-            false,
-        ),
-        (
-            "about to be recorded",
-            &[(0, &a), (1, &b)],
-            &[(0, &a)],
-            &[(0, &a), (1, &b)],
-            false,
-        ),
-        (
-            "the newest is missing",
-            &[(0, &a)],
-            &[(0, &a), (1, &b)],
-            &[(0, &a)],
-            true,
-        ),
+        ("a wrong guess", &[(0, &a), (1, &b)], &[(4, &a), (5, &b)], &[(4, &a), (5, &b)], false),
+        ("about to be recorded", &[(0, &a), (1, &b)], &[(0, &a)], &[(0, &a), (1, &b)], false),
+        ("the newest is missing", &[(0, &a)], &[(0, &a), (1, &b)], &[(0, &a)], true),
         ("invalid, without the newest", &[(0, &a)], &[(2, &c)], &[(0, &a)], true),
-        (
-            "invalid, with the newest",
-            &[(0, &a), (2, &c)],
-            &[(2, &c)],
-            &[(2, &c)],
-            false,
-        ),
-        (
-            "a new one after all were lost",
-            &[(0, &b)],
-            &[(0, &a)],
-            &[(0, &b)],
-            true,
-        ),
+        ("invalid, with the newest", &[(0, &a), (2, &c)], &[(2, &c)], &[(2, &c)], false),
+        ("a new one after all were lost", &[(0, &b)], &[(0, &a)], &[(0, &b)], true),
         ("the same, recorded", &[(0, &b)], &[(0, &a), (1, &b)], &[(1, &b)], false),
     ];
     for (what, has, record, expected, lacks_newest) in table {
@@ -174,15 +132,8 @@ fn keys_are_synced_with_the_trust_record() {
         for (epoch, key) in *has {
             keys.add(*epoch, copy(key)).unwrap();
         }
-        assert_eq!(
-            keys.sync_with_valid_keys_record(&trust(record)).unwrap(),
-            *lacks_newest,
-            "{what}"
-        );
-        let expected: Vec<_> = expected
-            .iter()
-            .map(|(epoch, key)| (*epoch, key.fingerprint()))
-            .collect();
+        assert_eq!(keys.sync_with_valid_keys_record(&trust(record)).unwrap(), *lacks_newest, "{what}");
+        let expected: Vec<_> = expected.iter().map(|(epoch, key)| (*epoch, key.fingerprint())).collect();
         assert_eq!(epochs(&keys), expected, "{what}");
     }
 }
@@ -194,18 +145,10 @@ fn interrupted_replacement_leaves_usable_keys() {
     folder.node_key().unwrap();
     folder.store(&KeysByEpoch::from([(0, Arc::new(copy(&old)))])).unwrap();
     // The new key is there, but not yet under its final name.
-    let path = dir
-        .path()
-        .join("keys")
-        .join(format!("cluster-{}.key", new.fingerprint()));
+    let path = dir.path().join("keys").join(format!("cluster-{}.key", new.fingerprint()));
     new.save(&path).unwrap();
     assert_eq!(folder.cluster_keys().unwrap().len(), 2);
-    folder
-        .store(&KeysByEpoch::from([
-            (0, Arc::new(copy(&old))),
-            (1, Arc::new(copy(&new))),
-        ]))
-        .unwrap();
+    folder.store(&KeysByEpoch::from([(0, Arc::new(copy(&old))), (1, Arc::new(copy(&new)))])).unwrap();
     let found = folder.cluster_keys().unwrap();
     assert_eq!(found[&1].fingerprint(), new.fingerprint());
     assert_eq!(found.len(), 2);

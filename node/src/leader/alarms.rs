@@ -40,12 +40,7 @@ pub(super) struct ClusterFault {
 
 impl ClusterFault {
     fn new(name: impl Into<String>, patience: Duration, text: impl Into<String>, advice: &'static str) -> Self {
-        Self {
-            name: name.into(),
-            patience,
-            text: text.into(),
-            advice,
-        }
+        Self { name: name.into(), patience, text: text.into(), advice }
     }
 }
 
@@ -73,12 +68,7 @@ pub(super) fn find_faults(
     for (node, fault) in term.faulty_workers().iter() {
         let text = format!("the worker of node {} takes no runs: {}", name_of(*node), fault.reason);
         let advice = "follow that advice, and restart the node";
-        found.push(ClusterFault::new(
-            format!("worker:{}", name_of(*node)),
-            SHORT_GRACE_PERIOD,
-            text,
-            advice,
-        ));
+        found.push(ClusterFault::new(format!("worker:{}", name_of(*node)), SHORT_GRACE_PERIOD, text, advice));
     }
     if term.has_clock_skew() {
         let text = "no majority of the nodes' clocks agrees: no scheduled task starts";
@@ -96,11 +86,7 @@ pub(super) fn find_faults(
 }
 
 fn member_display_name(member: &Member) -> String {
-    if member.name.is_empty() {
-        member.node.to_string()
-    } else {
-        member.name.clone()
-    }
+    if member.name.is_empty() { member.node.to_string() } else { member.name.clone() }
 }
 
 /// Looks at a member as the leader sees it.
@@ -109,31 +95,16 @@ fn find_member_problem(member: &Member) -> Option<ClusterFault> {
     if member.reachable == Some(false) {
         let text = format!("node {name} at {} does not answer the leader", member.peer_address);
         let advice = "start it, or replace it: `schedcli cluster replace`";
-        return Some(ClusterFault::new(
-            format!("down:{name}"),
-            LONG_GRACE_PERIOD,
-            text,
-            advice,
-        ));
+        return Some(ClusterFault::new(format!("down:{name}"), LONG_GRACE_PERIOD, text, advice));
     }
     if member.needs_snapshot {
         let text = format!("node {name} needs a snapshot of the state, and has not received it yet");
-        return Some(ClusterFault::new(
-            format!("behind:{name}"),
-            LONG_GRACE_PERIOD,
-            text,
-            SNAPSHOT_ADVICE,
-        ));
+        return Some(ClusterFault::new(format!("behind:{name}"), LONG_GRACE_PERIOD, text, SNAPSHOT_ADVICE));
     }
     let lag = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX)?;
     let text = format!("node {name} is {lag} log entries behind the leader");
     let advice = "check its disk, processor and network; the cluster tolerates fewer failures until it has caught up";
-    Some(ClusterFault::new(
-        format!("behind:{name}"),
-        SHORT_GRACE_PERIOD,
-        text,
-        advice,
-    ))
+    Some(ClusterFault::new(format!("behind:{name}"), SHORT_GRACE_PERIOD, text, advice))
 }
 
 /// What to do about a member that waits for a snapshot.
@@ -145,15 +116,11 @@ fn collect_replica_hashes(
     term: &LeaderTerm,
     view: &impl View,
 ) -> Result<BTreeMap<u64, Vec<ComparePoint>>, StorageFault> {
-    let own = state::read_counters_and_flags(view)?.compare.map(|point| ComparePoint {
-        log_index: point.index,
-        hash: point.hash,
-    });
+    let own = state::read_counters_and_flags(view)?
+        .compare
+        .map(|point| ComparePoint { log_index: point.index, hash: point.hash });
     let others = term.replicas();
-    let mut all: BTreeMap<_, _> = others
-        .iter()
-        .map(|(node, replica)| (*node, replica.compare.clone()))
-        .collect();
+    let mut all: BTreeMap<_, _> = others.iter().map(|(node, replica)| (*node, replica.compare.clone())).collect();
     all.insert(0, own.into());
     Ok(all)
 }
@@ -180,15 +147,8 @@ fn find_diverged_replicas(
     let is_majority = |nodes: &&Vec<u64>| nodes.len() == most;
     let clear = hashes.values().filter(is_majority).count() == 1;
     let nodes = hashes.values().filter(|nodes| !clear || nodes.len() < most).flatten();
-    let names: Vec<String> = nodes
-        .map(|node| {
-            if *node == 0 {
-                "the leader".to_owned()
-            } else {
-                name_of(*node)
-            }
-        })
-        .collect();
+    let names: Vec<String> =
+        nodes.map(|node| if *node == 0 { "the leader".to_owned() } else { name_of(*node) }).collect();
     let text = format!("replicas differ at log entry {index}: {}", names.join(", "));
     let advice = "keep the data folders and report a bug; then replace the nodes that differ by new ones, so that no answer depends on who leads";
     Some(ClusterFault::new(REPLICAS_ALARM, Duration::ZERO, text, advice))
@@ -204,12 +164,7 @@ fn find_request_key_shortages(view: &impl View) -> Result<Vec<ClusterFault>, Sto
             "namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, calls with new keys are refused"
         );
         let advice = "raise the limit with `schedcli config set request_keys_max=N`";
-        ClusterFault::new(
-            format!("{REQUEST_KEYS_ALARM}:{namespace}"),
-            Duration::ZERO,
-            text,
-            advice,
-        )
+        ClusterFault::new(format!("{REQUEST_KEYS_ALARM}:{namespace}"), Duration::ZERO, text, advice)
     };
     Ok(nearly_full.into_iter().take(ALARMS_PER_KIND_MAX).map(problem).collect())
 }
@@ -247,10 +202,7 @@ mod tests {
     use crate::testing::healthy_voter;
 
     fn points(list: &[(u64, u64)]) -> Vec<ComparePoint> {
-        let point = |(log_index, hash): &(u64, u64)| ComparePoint {
-            log_index: *log_index,
-            hash: *hash,
-        };
+        let point = |(log_index, hash): &(u64, u64)| ComparePoint { log_index: *log_index, hash: *hash };
         list.iter().map(point).collect()
     }
 

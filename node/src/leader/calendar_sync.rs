@@ -73,9 +73,7 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     }
     // The time of the state, which `apply` compares with: it stands still while the clocks are not confirmed.
     let now = meta.now;
-    let due = state::calendar_sources(view)?
-        .into_iter()
-        .filter(|(.., status)| status.is_due(now));
+    let due = state::calendar_sources(view)?.into_iter().filter(|(.., status)| status.is_due(now));
     let first = due.min_by_key(|(namespace, _, status)| (turns.standing(Holder::from_name(namespace)), status.next_at));
     let Some((namespace, name, _)) = first else {
         return Ok(None);
@@ -86,24 +84,12 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     let (Some(calendar), Some(source)) = (calendar, source) else {
         return Err(StorageFault::Inconsistent(format!("calendar {name:?} has no source")));
     };
-    Ok(Some(DueCalendar {
-        rules: NamespaceRules::read(view, &namespace)?,
-        namespace,
-        name,
-        calendar,
-        source,
-        now,
-    }))
+    Ok(Some(DueCalendar { rules: NamespaceRules::read(view, &namespace)?, namespace, name, calendar, source, now }))
 }
 
 /// Returns what to propose after an attempt.
 fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) -> Command {
-    let DueCalendar {
-        namespace,
-        name,
-        calendar,
-        ..
-    } = due;
+    let DueCalendar { namespace, name, calendar, .. } = due;
     let problem = match found {
         Ok(spec) if spec != calendar.spec => {
             tracing::info!(namespace, name, "calendar changed with its source");
@@ -116,22 +102,12 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
         }
         Ok(_) => None,
         Err(problem) => {
-            tracing::warn!(
-                namespace,
-                name,
-                problem,
-                "the source of a calendar cannot be read, will retry"
-            );
+            tracing::warn!(namespace, name, problem, "the source of a calendar cannot be read, will retry");
             // It can contain text of the source, of any length.
             Some(problem.chars().take(SOURCE_PROBLEM_CHARS_MAX).collect())
         }
     };
-    Command::SourceRead {
-        namespace,
-        name,
-        generation: calendar.generation,
-        problem,
-    }
+    Command::SourceRead { namespace, name, generation: calendar.generation, problem }
 }
 
 #[cfg(test)]
@@ -158,16 +134,12 @@ mod tests {
         /// Returns the name of the calendar that is due at an instant.
         fn due_calendar_name(&mut self, at_ms: i64) -> Option<String> {
             self.apply(at_ms, Command::Beat);
-            next_due_calendar(&self.state.tables, &Shares::default())
-                .unwrap()
-                .map(|due| due.name)
+            next_due_calendar(&self.state.tables, &Shares::default()).unwrap().map(|due| due.name)
         }
 
         /// Lets the leader read what is due.
         fn read(&mut self, at_ms: i64, found: Result<CalendarSpec, String>) -> Option<u64> {
-            let due = next_due_calendar(&self.state.tables, &Shares::default())
-                .unwrap()
-                .expect("a calendar is due");
+            let due = next_due_calendar(&self.state.tables, &Shares::default()).unwrap().expect("a calendar is due");
             self.apply(at_ms, command_after_fetch(due, found))
         }
 
@@ -188,10 +160,7 @@ mod tests {
 
     fn spec_with_source(days: &[i32]) -> CalendarSpec {
         CalendarSpec {
-            source: Some(Box::new(CalendarSource {
-                url: "https://x".to_owned(),
-                ..CalendarSource::default()
-            })),
+            source: Some(Box::new(CalendarSource { url: "https://x".to_owned(), ..CalendarSource::default() })),
             ..fixed_spec(days)
         }
     }
@@ -218,11 +187,7 @@ mod tests {
         assert_eq!(log.read(2 * DAY + 20, Err("x".repeat(9999))), None);
         assert_eq!(log.read(2 * DAY + 20, Err("no answer".to_owned())), None);
         let statuses = state::calendar_sources(&log.state.tables).unwrap();
-        assert!(
-            statuses
-                .iter()
-                .all(|(.., status)| status.failures == 1 && status.problem.len() <= 500)
-        );
+        assert!(statuses.iter().all(|(.., status)| status.failures == 1 && status.problem.len() <= 500));
         assert_eq!(log.due_calendar_name(2 * DAY + 20 + 5 * MINUTE - 1), None);
         assert!(log.due_calendar_name(2 * DAY + 20 + 5 * MINUTE).is_some());
     }
@@ -232,19 +197,13 @@ mod tests {
         let mut log = Log::default();
         log.set(0, "a", spec_with_source(&[1]));
         log.due_calendar_name(SOURCE_REFRESH_INTERVAL_MS);
-        let due = next_due_calendar(&log.state.tables, &Shares::default())
-            .unwrap()
-            .unwrap();
+        let due = next_due_calendar(&log.state.tables, &Shares::default()).unwrap().unwrap();
         let by_hand = fixed_spec(&[9]);
         log.set(SOURCE_REFRESH_INTERVAL_MS, "a", by_hand);
         let Command::SetCalendar { generation, .. } = command_after_fetch(due, Ok(spec_with_source(&[2]))) else {
             panic!("not a change");
         };
         assert_eq!(generation, Some(1), "the calendar is at 2, so it is refused");
-        assert!(
-            next_due_calendar(&log.state.tables, &Shares::default())
-                .unwrap()
-                .is_none()
-        );
+        assert!(next_due_calendar(&log.state.tables, &Shares::default()).unwrap().is_none());
     }
 }

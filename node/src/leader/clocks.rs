@@ -76,11 +76,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             verdict = evaluate_voter_skews(&shared, voters, &differences);
             record_skews(&term, differences);
         }
-        let period = if voters == 1 {
-            SINGLE_VOTER_CHECK_INTERVAL
-        } else {
-            COMPARE_INTERVAL
-        };
+        let period = if voters == 1 { SINGLE_VOTER_CHECK_INTERVAL } else { COMPARE_INTERVAL };
         term.state_ahead.store(false, Ordering::Relaxed);
         let pause = match verdict {
             ClockCheckResult::Unknown => period,
@@ -131,9 +127,7 @@ struct ClockJumpDetector {
 
 impl ClockJumpDetector {
     fn new(shared: &SharedNodeState) -> Self {
-        Self {
-            last: (shared.clock.since_boot(), shared.clock.now()),
-        }
+        Self { last: (shared.clock.since_boot(), shared.clock.now()) }
     }
 
     /// Follows the wall clock. After a change, nothing is fired until the new time is confirmed.
@@ -173,9 +167,7 @@ fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[
 /// may stop in the middle of its answer. So each is asked until it answers, and delays nothing but itself.
 async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
-    let mut asked: FuturesUnordered<_> = voters
-        .map(|member| measure_skew_with_retry(shared, member.node))
-        .collect();
+    let mut asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
     let mut answers = Vec::new();
     let all = async {
         while answers.len() < enough
@@ -252,11 +244,7 @@ fn confirm_leader_time(shared: &SharedNodeState, term: &LeaderTerm, ahead_ms: i6
 
 fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
     term.clock_apart.store(true, Ordering::Relaxed);
-    tracing::error!(
-        term = term.number,
-        ms,
-        "{what}: no tasks are fired; check the clocks (NTP) of all nodes"
-    );
+    tracing::error!(term = term.number, ms, "{what}: no tasks are fired; check the clocks (NTP) of all nodes");
 }
 
 impl LeaderTerm {
@@ -268,10 +256,7 @@ impl LeaderTerm {
 
 /// Returns how far the state's time is ahead of leader time, in milliseconds.
 fn state_time_lead_ms(shared: &SharedNodeState) -> i64 {
-    state::read_counters_and_flags(&shared.replica.view())
-        .or_stop()
-        .now
-        .millis_since(shared.clock.now())
+    state::read_counters_and_flags(&shared.replica.view()).or_stop().now.millis_since(shared.clock.now())
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. Voters that time out are left out.
@@ -289,15 +274,8 @@ pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Ve
 
 async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockSkew> {
     let (reply, way_ms) = fetch_member_status(shared, &member).await?;
-    let ahead_ms = reply
-        .now_unix_ms
-        .saturating_add(way_ms)
-        .saturating_sub(shared.clock.now().as_millis());
-    Some(ClockSkew {
-        node: member.node.0,
-        address: member.client_address,
-        ahead_ms,
-    })
+    let ahead_ms = reply.now_unix_ms.saturating_add(way_ms).saturating_sub(shared.clock.now().as_millis());
+    Some(ClockSkew { node: member.node.0, address: member.client_address, ahead_ms })
 }
 
 /// Returns a member's status, and its age in milliseconds. Another node, even of another cluster, may answer at the member's address by
@@ -308,11 +286,7 @@ pub(super) async fn fetch_member_status(shared: &SharedNodeState, member: &Membe
     // Mark the call as forwarded, so that the member answers itself instead of asking its leader.
     metadata::set_forwarded_for(request.metadata_mut(), shared.replica.node().0, 0);
     let sent = shared.clock.since_boot();
-    let reply = timeout(ANSWER_TIMEOUT, client.status(request))
-        .await
-        .ok()?
-        .ok()?
-        .into_inner();
+    let reply = timeout(ANSWER_TIMEOUT, client.status(request)).await.ok()?.ok()?.into_inner();
     let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
     if reply.node != member.node.0 || reply.cluster != cluster {
         return None;
@@ -354,32 +328,17 @@ fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -
     }
     ahead_ms.sort_unstable();
     let near = |a: i64, b: i64| a.saturating_sub(b).saturating_abs();
-    let majority_at = |middle: i64| {
-        ahead_ms
-            .iter()
-            .filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX)
-            .count()
-            > voters / 2
-    };
+    let majority_at =
+        |middle: i64| ahead_ms.iter().filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX).count() > voters / 2;
     // If two clocks are in the middle, take the one closer to this node's.
     let (lower, upper) = (ahead_ms[(ahead_ms.len() - 1) / 2], ahead_ms[ahead_ms.len() / 2]);
     let median = if near(lower, 0) <= near(upper, 0) { lower } else { upper };
     if !majority_at(0) {
         if ahead_ms.iter().any(|ahead| majority_at(*ahead)) {
-            return ClockCheckResult::Apart {
-                ms: median.saturating_neg(),
-            };
+            return ClockCheckResult::Apart { ms: median.saturating_neg() };
         }
-        let farthest = ahead_ms
-            .iter()
-            .copied()
-            .max_by_key(|ahead| near(*ahead, 0))
-            .unwrap_or(0);
-        let closest = ahead_ms
-            .iter()
-            .map(|ahead| near(*ahead, state_ahead_ms))
-            .min()
-            .unwrap_or(0);
+        let farthest = ahead_ms.iter().copied().max_by_key(|ahead| near(*ahead, 0)).unwrap_or(0);
+        let closest = ahead_ms.iter().map(|ahead| near(*ahead, state_ahead_ms)).min().unwrap_or(0);
         return ClockCheckResult::Unsettled {
             ms: farthest.saturating_neg(),
             make_way: near(0, state_ahead_ms) > closest.saturating_add(SKEW_MS_MAX),
@@ -404,10 +363,7 @@ mod tests {
         assert_eq!(evaluate_clocks(3, vec![3, 9000], 0), Fine { ahead_ms: 3 });
         assert_eq!(
             evaluate_clocks(3, vec![9000], 0),
-            Unsettled {
-                ms: -9000,
-                make_way: false
-            },
+            Unsettled { ms: -9000, make_way: false },
             "two clocks differ: unknown which is right"
         );
         // The state's time was confirmed once: only the node that is farther from it hands over.

@@ -32,28 +32,21 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         let (low, faulty, verdict) = poll_members(&shared, &term).await;
         log_new_faults(&term, &faulty);
         *term.faulty_workers() = faulty;
-        let before = term
-            .refusing_work
-            .swap(verdict == DiskCheckResult::Refuse, Ordering::Relaxed);
+        let before = term.refusing_work.swap(verdict == DiskCheckResult::Refuse, Ordering::Relaxed);
         *term.voters_with_low_disk() = low;
         match (before, verdict == DiskCheckResult::Refuse) {
-            (false, true) => tracing::error!(
-                term = term.number,
-                "too few voters have free disk space: rejecting new work"
-            ),
-            (true, false) => tracing::info!(
-                term = term.number,
-                "enough voters have free disk space: accepting new work again"
-            ),
+            (false, true) => {
+                tracing::error!(term = term.number, "too few voters have free disk space: rejecting new work")
+            }
+            (true, false) => {
+                tracing::info!(term = term.number, "enough voters have free disk space: accepting new work again")
+            }
             _ => {}
         }
         let again = last_hand_over.is_none_or(|at: Instant| at.elapsed() >= HAND_OVER_INTERVAL);
         if verdict == DiskCheckResult::MakeWay && again {
             last_hand_over = Some(Instant::now());
-            tracing::warn!(
-                term = term.number,
-                "low disk space on this leader, handing over leadership"
-            );
+            tracing::warn!(term = term.number, "low disk space on this leader, handing over leadership");
             if let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
                 tracing::warn!(error = %e, term = term.number, "leadership not handed over");
             }
@@ -84,13 +77,7 @@ pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejecti
 fn log_new_faults(term: &LeaderTerm, faulty: &BTreeMap<u64, WorkerFault>) {
     let known = term.faulty_workers();
     for (node, WorkerFault { worker, reason }) in faulty.iter().filter(|(node, _)| !known.contains_key(node)) {
-        tracing::error!(
-            node,
-            worker,
-            reason,
-            term = term.number,
-            "worker of a node takes no runs"
-        );
+        tracing::error!(node, worker, reason, term = term.number, "worker of a node takes no runs");
     }
 }
 
@@ -102,9 +89,8 @@ async fn poll_members(
     let this = shared.replica.node();
     let members = shared.replica.members();
     let others = members.iter().filter(|member| member.node != this);
-    let mut asked: FuturesUnordered<_> = others
-        .map(|member| async { (member.voter, clocks::fetch_member_status(shared, member).await) })
-        .collect();
+    let mut asked: FuturesUnordered<_> =
+        others.map(|member| async { (member.voter, clocks::fetch_member_status(shared, member).await) }).collect();
     let own = shared.disk.is_low();
     let (mut low, mut faulty, mut fine) = (BTreeSet::new(), BTreeMap::new(), usize::from(!own));
     if own {
@@ -175,11 +161,7 @@ mod tests {
             (5, 2, 3, true, DiskCheckResult::MakeWay),
             (5, 3, 2, false, DiskCheckResult::Refuse),
         ] {
-            assert_eq!(
-                evaluate_disks(voters, low, fine, own),
-                expected,
-                "{low} of {voters} low, {fine} fine"
-            );
+            assert_eq!(evaluate_disks(voters, low, fine, own), expected, "{low} of {voters} low, {fine} fine");
         }
     }
 }

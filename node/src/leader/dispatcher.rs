@@ -118,18 +118,12 @@ impl InFlightBatchLimiter {
     }
 
     fn in_flight_count_mut(&mut self, round: &DispatchBatch) -> &mut usize {
-        if round.rides {
-            &mut self.riding
-        } else {
-            &mut self.proposed
-        }
+        if round.rides { &mut self.riding } else { &mut self.proposed }
     }
 
     /// Notes a round, and returns whether the one before was recent.
     fn record_batch_and_check_if_frequent(&mut self) -> bool {
-        self.last
-            .replace(Instant::now())
-            .is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
+        self.last.replace(Instant::now()).is_some_and(|last| last.elapsed() < FREQUENT_RESULTS_INTERVAL)
     }
 }
 
@@ -186,12 +180,7 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
     match effect {
         LeaderHint::RunReady(place) => list.add(*place),
         LeaderHint::WakeDispatcher => list.start_full_scan(),
-        LeaderHint::StartAttempt {
-            run,
-            token,
-            session,
-            namespace,
-        } => {
+        LeaderHint::StartAttempt { run, token, session, namespace } => {
             slots.hold_attempt(*session, *run, *token, Holder(*namespace));
             list.mark_assigned(*run);
         }
@@ -230,22 +219,14 @@ fn plan_dispatch_batch(
         }
         planned = list.plan_assignments(&view, slots).or_stop();
     }
-    DispatchBatch {
-        reports,
-        planned,
-        rides: false,
-    }
+    DispatchBatch { reports, planned, rides: false }
 }
 
 /// Proposes a round, and answers its reports. Returns the reports to repeat, and the runs that were not assigned.
 async fn propose_dispatch_batch(
     shared: &SharedNodeState,
     term: &LeaderTerm,
-    DispatchBatch {
-        reports,
-        planned,
-        rides,
-    }: DispatchBatch,
+    DispatchBatch { reports, planned, rides }: DispatchBatch,
 ) -> DispatchBatch {
     let mut items: Vec<CommandWithOrigin> = reports.iter().map(|report| report.item.clone()).collect();
     if !planned.is_empty() {
@@ -269,11 +250,7 @@ async fn propose_dispatch_batch(
     if !reports.is_empty() || (planned.len() == count && planned.iter().any(is_ready)) {
         sleep(RETRY_DELAY).await;
     }
-    DispatchBatch {
-        reports,
-        planned,
-        rides,
-    }
+    DispatchBatch { reports, planned, rides }
 }
 
 /// Returns the items of an `Assign` that were not assigned, or not certainly. Effects tell of those that were.

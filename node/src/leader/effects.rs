@@ -50,16 +50,10 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
             LeaderHint::WakeReleaser { task, at } => term.releaser.request_scan(*task, *at),
             LeaderHint::RunReady(place) if place.class == PARENT_CLASS => term.expand.notify_one(),
             LeaderHint::WakeDispatcher => term.expand.notify_one(),
-            LeaderHint::StartAttempt {
-                run, token, session, ..
-            } => {
+            LeaderHint::StartAttempt { run, token, session, .. } => {
                 shared.counters.assigned.add(1);
                 let view = view.get_or_insert_with(|| shared.replica.shared_view());
-                let assigned = AssignedAttempt {
-                    run: *run,
-                    token: *token,
-                    session: *session,
-                };
+                let assigned = AssignedAttempt { run: *run, token: *token, session: *session };
                 if let Some(start) = assigned.build_start_message(shared, term, view)? {
                     if start.attempt_number == 1 {
                         let late = shared.clock.now().as_millis() - start.scheduled_at_ms;
@@ -73,11 +67,7 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
                 }
             }
             LeaderHint::Kill { run, token, session } => {
-                messages
-                    .entry(*session)
-                    .or_default()
-                    .kills
-                    .push(attempt_to_wire(*run, *token));
+                messages.entry(*session).or_default().kills.push(attempt_to_wire(*run, *token));
             }
             LeaderHint::RunClosed { state, .. } => match state {
                 RunState::Finished => shared.counters.finished.add(1),
@@ -157,11 +147,7 @@ pub(super) fn assigned_runs_message(
         if knows(id, token) {
             continue;
         }
-        let assigned = AssignedAttempt {
-            run: id,
-            token,
-            session,
-        };
+        let assigned = AssignedAttempt { run: id, token, session };
         message.runs.extend(assigned.build_start_message(shared, term, view)?);
         if run.stopping.is_some() {
             message.kills.push(attempt_to_wire(id, token));

@@ -46,9 +46,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
 async fn propose_all(shared: &SharedNodeState, commands: Vec<Command>) -> bool {
     let results = join_all(commands.into_iter().map(|command| propose_one(shared, command))).await;
     let error = results.into_iter().find_map(Result::err);
-    error
-        .inspect(|e| tracing::info!(error = %e, "command of the expander not applied"))
-        .is_none()
+    error.inspect(|e| tracing::info!(error = %e, "command of the expander not applied")).is_none()
 }
 
 fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {
@@ -63,11 +61,7 @@ fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {
         let parent = parent.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no record")))?;
         let status = state::read_task_status(view, run.task)?;
         let status = status.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no task")))?;
-        commands.push(Command::Expand {
-            run,
-            generation: status.generation,
-            workers: select_workers(view, &parent)?,
-        });
+        commands.push(Command::Expand { run, generation: status.generation, workers: select_workers(view, &parent)? });
     }
     Ok(commands)
 }

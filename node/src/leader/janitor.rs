@@ -42,16 +42,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>) {
         let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
         // Each deletion of replies leaves a range for later reads to check.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
-        match propose_one(
-            &shared,
-            Command::Retain {
-                expired,
-                oldest,
-                requests_until,
-            },
-        )
-        .await
-        {
+        match propose_one(&shared, Command::Retain { expired, oldest, requests_until }).await {
             Ok(Reply::Count { count, more }) if more || (is_full && count > 0) => {
                 if more {
                     replies_at = Instant::now();
@@ -75,16 +66,10 @@ fn plan_retention_batch(
 ) -> Result<Option<[Vec<TaskId>; 2]>, StorageFault> {
     let (from, to) = Key::task_expiries_range_until(now);
     let keys = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
-    let expired: Vec<_> = keys
-        .iter()
-        .map(|(key, _)| decode_task_id(key))
-        .collect::<Result<_, _>>()?;
+    let expired: Vec<_> = keys.iter().map(|(key, _)| decode_task_id(key)).collect::<Result<_, _>>()?;
     let oldest = excess_ended_tasks(view, now, ITEMS_PER_COMMAND_MAX - expired.len())?;
     let mut has_work = !expired.is_empty() || !oldest.is_empty();
-    for (from, to) in [
-        Key::client_requests_range_until(now),
-        Key::caller_expiries_range_until(now),
-    ] {
+    for (from, to) in [Key::client_requests_range_until(now), Key::caller_expiries_range_until(now)] {
         has_work |= with_replies && !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
     }
     let (from, to) = Key::start_log_expiries_range_until(now);
@@ -96,11 +81,7 @@ fn plan_retention_batch(
 fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<Vec<TaskId>, StorageFault> {
     let kept = Config::read(view)?.ended_tasks_max();
     let excess = state::read_counters_and_flags(view)?.ended_tasks.saturating_sub(kept);
-    let size = if excess > kept / 4 {
-        limit
-    } else {
-        TASKS_PER_SMALL_DELETION_BATCH.min(limit)
-    };
+    let size = if excess > kept / 4 { limit } else { TASKS_PER_SMALL_DELETION_BATCH.min(limit) };
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
     let (mut from, to) = Key::ended_tasks_range_until(now);

@@ -92,11 +92,7 @@ async fn record_key(shared: &SharedNodeState, term: &LeaderTerm) {
     if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
         return;
     }
-    let change = AccessChange::AddKey {
-        fingerprint: fingerprint.0,
-        alone: false,
-        revoke_tokens: false,
-    };
+    let change = AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens: false };
     match propose_one(shared, Command::Access(Box::new(change))).await {
         Ok(_) => tracing::info!(%fingerprint, term = term.number, "cluster key recorded"),
         Err(e) => tracing::info!(error = %e, term = term.number, "cluster key not recorded, retrying"),
@@ -149,22 +145,16 @@ fn reencrypt_page(
         let (namespace, name) =
             decode_secret(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
         let version = secret.version;
-        let place = SecretId {
-            namespace,
-            name,
-            version,
-        };
+        let place = SecretId { namespace, name, version };
         if secret.value.epoch != newest
             && let Some(value) = seal_anew(place, &secret)
         {
-            items.push(CommandWithOrigin::from_leader(Command::Access(Box::new(
-                AccessChange::SealAgain {
-                    namespace: namespace.to_owned(),
-                    name: name.to_owned(),
-                    version,
-                    value,
-                },
-            ))));
+            items.push(CommandWithOrigin::from_leader(Command::Access(Box::new(AccessChange::SealAgain {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                version,
+                value,
+            }))));
         }
     }
     let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_REENCRYPTION_BATCH);
@@ -180,10 +170,8 @@ mod tests {
 
     #[test]
     fn only_secrets_of_older_keys_are_encrypted_again() {
-        let trust = ClusterKeyRecord {
-            keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
-            ..ClusterKeyRecord::default()
-        };
+        let trust =
+            ClusterKeyRecord { keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]), ..ClusterKeyRecord::default() };
         let count = SECRETS_PER_REENCRYPTION_BATCH + 10;
         let tables = tables_with_secrets(&trust, (0..count).map(|n| u32::from(n % 2 == 0)));
         let (mut from, _) = Key::all_secrets_range();

@@ -42,9 +42,7 @@ pub(super) async fn confirm_heartbeats(shared: Arc<SharedNodeState>, term: Arc<L
 pub(super) async fn expire_sessions(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let registry = &term.registry;
     loop {
-        let wait = registry
-            .time_until_next_expiry(shared.clock.since_boot())
-            .unwrap_or(LEASE_CHECK_INTERVAL);
+        let wait = registry.time_until_next_expiry(shared.clock.since_boot()).unwrap_or(LEASE_CHECK_INTERVAL);
         tokio::time::sleep(wait.clamp(RETRY_DELAY, LEASE_CHECK_INTERVAL)).await;
         if !registry.has_worker_missed_heartbeat(shared.clock.since_boot())
             || shared.replica.confirm_leadership().await.is_err()
@@ -52,9 +50,7 @@ pub(super) async fn expire_sessions(shared: Arc<SharedNodeState>, term: Arc<Lead
             continue;
         }
         let expiries = stream::iter(registry.expire_due_leases(shared.clock.since_boot()));
-        expiries
-            .for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&shared, &term, expiry))
-            .await;
+        expiries.for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&shared, &term, expiry)).await;
     }
 }
 
@@ -77,9 +73,7 @@ async fn expire_session(shared: &SharedNodeState, term: &LeaderTerm, expiry: Due
         shared.counters.sessions_expired.add(1);
     }
     match state::session(&shared.replica.view(), session).or_stop() {
-        None => term
-            .registry
-            .remove(session, "the lease expired: no heartbeat was confirmed in time"),
+        None => term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
         Some(stays) => match stays.silence {
             Some(silence) => term.registry.schedule_next_expiry(session, stays.bound, silence),
             // The connection that opened it again renews the lease, unless it broke before.

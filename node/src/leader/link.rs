@@ -106,10 +106,7 @@ impl Link {
             }
             outputs.insert(number, tx);
         }
-        self.send(ToWorker {
-            output_requests: vec![request],
-            ..ToWorker::default()
-        });
+        self.send(ToWorker { output_requests: vec![request], ..ToWorker::default() });
         tokio::select! {
             chunk = rx => chunk.map_err(|_| OutputError::Unreachable),
             () = self.wait_closed() => Err(OutputError::Unreachable),
@@ -134,18 +131,9 @@ mod tests {
         let (link, mut rx) = Link::new();
         let within = [("shop", 10_000); WAITING_OUTPUT_REQUESTS_SHARE];
         for (namespace, expected_ms) in within.into_iter().chain([("shop", 0), ("bank", 10_000)]) {
-            let (link, request) = (
-                link.clone(),
-                OutputRequest {
-                    wait_ms: 10_000,
-                    ..OutputRequest::default()
-                },
-            );
+            let (link, request) = (link.clone(), OutputRequest { wait_ms: 10_000, ..OutputRequest::default() });
             tokio::spawn(async move { link.request_output(namespace, request).await });
-            assert_eq!(
-                rx.recv().await.unwrap().unwrap().output_requests[0].wait_ms,
-                expected_ms
-            );
+            assert_eq!(rx.recv().await.unwrap().unwrap().output_requests[0].wait_ms, expected_ms);
         }
     }
 

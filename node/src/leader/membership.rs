@@ -96,11 +96,7 @@ impl MembershipState<'_> {
                 after.remove(&member.node);
             }
         }
-        for member in self
-            .members
-            .iter()
-            .filter(|member| self.has_pod_in_set(member) == Some(true))
-        {
+        for member in self.members.iter().filter(|member| self.has_pod_in_set(member) == Some(true)) {
             let is_rival = |other: &Member| other.voter && other.name == member.name;
             if !self.members.iter().any(is_rival) && is_ready_to_vote(member) && after.len() < VOTERS_MAX {
                 after.insert(member.node);
@@ -204,11 +200,7 @@ mod tests {
             ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:b 5:s-4:d", 5, None),
             ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-4:vd", 3, voters(&[1, 2, 3])),
             ("1:s-0:v 2:s-1:v 3:s-2:v", 1, voters(&[1])),
-            (
-                "1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:",
-                3,
-                Some(MembershipStep::Remove(NodeId(4))),
-            ),
+            ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:", 3, Some(MembershipStep::Remove(NodeId(4)))),
             // The leader leaves last, so that its successor is one that stays.
             ("1:s-4:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-0:v", 3, voters(&[1, 2, 3, 5])),
             ("1:s-4:v 2:s-1:v 3:s-2:v 5:s-0:v", 3, Some(MembershipStep::HandOver)),
@@ -221,11 +213,7 @@ mod tests {
             ("1:s-0:v 2:outside:v 3:elsewhere:", 1, None),
             ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-4:v 6:s-5:", 6, None),
         ] {
-            assert_eq!(
-                plan(members, Some(replicas), false),
-                expected,
-                "{members} of {replicas}"
-            );
+            assert_eq!(plan(members, Some(replicas), false), expected, "{members} of {replicas}");
         }
     }
 

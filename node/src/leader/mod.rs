@@ -143,10 +143,7 @@ pub(crate) struct Leadership {
 
 impl Leadership {
     pub(crate) fn new(auth: Arc<Authenticator>) -> Self {
-        Self {
-            auth,
-            term: Mutex::default(),
-        }
+        Self { auth, term: Mutex::default() }
     }
 
     /// Returns the current term, while this node leads.
@@ -273,9 +270,7 @@ impl LeaderJobs {
         let shared = &leadership.auth.shared;
         leadership.set_term(None);
         self.tasks.shutdown().await;
-        self.term
-            .registry
-            .close(shared.remote_leader_address().unwrap_or_default());
+        self.term.registry.close(shared.remote_leader_address().unwrap_or_default());
         shared.clock.end_term();
         tracing::info!(node = %shared.replica.node(), term = self.term.number, "no longer leading");
     }

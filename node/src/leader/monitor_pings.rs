@@ -36,18 +36,11 @@ const TRIES_MAX: u32 = 4;
 /// Delay after the first attempt; each further delay is four times as long.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Most heartbeats go to one monitoring service, so a host gets many places.
-const LIMITS: OutboxLimits = OutboxLimits {
-    waiting: 8192,
-    in_flight: 64,
-    in_flight_per_host: 32,
-};
+const LIMITS: OutboxLimits = OutboxLimits { waiting: 8192, in_flight: 64, in_flight_per_host: 32 };
 
 /// Sends heartbeats until the term ends.
 pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
-    tokio::join!(
-        send_cluster_pings(&shared, &term),
-        send_run_pings(&shared, &term, effects)
-    );
+    tokio::join!(send_cluster_pings(&shared, &term), send_run_pings(&shared, &term, effects));
 }
 
 async fn send_cluster_pings(shared: &SharedNodeState, term: &LeaderTerm) {
@@ -60,11 +53,9 @@ async fn send_cluster_pings(shared: &SharedNodeState, term: &LeaderTerm) {
     loop {
         period.tick().await;
         match unhealthy_reason(shared, term).await {
-            Some(reason) => tracing::warn!(
-                reason,
-                term = term.number,
-                "no heartbeat, because the scheduler does not work"
-            ),
+            Some(reason) => {
+                tracing::warn!(reason, term = term.number, "no heartbeat, because the scheduler does not work")
+            }
             None => send_with_retry(shared, &MonitorPing::for_cluster(url)).await,
         }
     }
@@ -72,11 +63,7 @@ async fn send_cluster_pings(shared: &SharedNodeState, term: &LeaderTerm) {
 
 /// Returns what keeps the scheduler from starting tasks, if anything does.
 async fn unhealthy_reason(shared: &SharedNodeState, term: &LeaderTerm) -> Option<String> {
-    if state::read_counters_and_flags(&shared.replica.view())
-        .or_stop()
-        .shutdown
-        .is_some()
-    {
+    if state::read_counters_and_flags(&shared.replica.view()).or_stop().shutdown.is_some() {
         return Some("it is shut down".to_owned());
     }
     if term.has_clock_skew() {
@@ -98,11 +85,8 @@ fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
 }
 
 async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
-    let (mut outbox, mut addresses, mut in_flight) = (
-        Outbox::new(LIMITS),
-        Shares::default(),
-        JoinSet::<(InFlight, Place)>::new(),
-    );
+    let (mut outbox, mut addresses, mut in_flight) =
+        (Outbox::new(LIMITS), Shares::default(), JoinSet::<(InFlight, Place)>::new());
     loop {
         let has_changed = tokio::select! {
             batch = effects.recv() => match batch {
@@ -179,28 +163,17 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
     }
     shared.counters.heartbeats_failed.add(1);
     // Who knows the address could silence the alarm, so it is not logged.
-    tracing::warn!(
-        subject = signal.subject,
-        event = signal.event,
-        problem,
-        "heartbeat given up"
-    );
+    tracing::warn!(subject = signal.subject, event = signal.event, problem, "heartbeat given up");
 }
 
 async fn post(signal: &MonitorPing) -> Result<(), String> {
     let address = signal.address().ok_or("the address is invalid")?;
     if let Some(rules) = &signal.rules {
-        rules
-            .check_host(address.host_str().unwrap_or_default())
-            .map_err(|e| e.to_string())?;
+        rules.check_host(address.host_str().unwrap_or_default()).map_err(|e| e.to_string())?;
     }
     // It dials only addresses that the rules allow, whatever the name resolves to.
     let client = egress_client(&signal.egress_policy())?;
     let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
     let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;
-    if answer.status().is_success() {
-        Ok(())
-    } else {
-        Err(format!("answered {}", answer.status()))
-    }
+    if answer.status().is_success() { Ok(()) } else { Err(format!("answered {}", answer.status())) }
 }

@@ -53,11 +53,7 @@ const TRIES_UNTIL_PROBLEM: u32 = 5;
 /// Time without a failure after which the accepted end of a run closes that problem. A receiver may refuse only some runs.
 const CALM_MS: i64 = 10 * 60_000;
 /// Those beyond `waiting` are dropped: their receivers have not answered for very long.
-const LIMITS: OutboxLimits = OutboxLimits {
-    waiting: 50_000,
-    in_flight: 32,
-    in_flight_per_host: 4,
-};
+const LIMITS: OutboxLimits = OutboxLimits { waiting: 50_000, in_flight: 32, in_flight_per_host: 4 };
 /// Notifications read at once.
 const NOTICES_PER_PAGE: usize = 1024;
 /// Notifications deleted at once: more than a few log entries create.
@@ -90,10 +86,8 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         if now >= repeat_at {
             repeat_at = now + REPEAT_INTERVAL;
         }
-        for dropped in again
-            .drain(..)
-            .chain(lanes.take_due(now))
-            .filter_map(|batch: Batch| outbox.push(batch.way.route, batch))
+        for dropped in
+            again.drain(..).chain(lanes.take_due(now)).filter_map(|batch: Batch| outbox.push(batch.way.route, batch))
         {
             finished.push(dropped.way.lane);
             done.extend(dropped.numbers);
@@ -116,11 +110,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
                 (batch, is_done)
             });
         }
-        let due = outbox
-            .sendable()
-            .map(due_at)
-            .chain(lanes.next_due())
-            .fold(repeat_at, Instant::min);
+        let due = outbox.sendable().map(due_at).chain(lanes.next_due()).fold(repeat_at, Instant::min);
         let mut ended = None;
         tokio::select! {
             () = term.notify.notified() => {}
@@ -130,21 +120,14 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             () = sleep(RETRY_DELAY), if !done.is_empty() => {}
         }
         // All that have ended share one deletion.
-        for ended in ended
-            .into_iter()
-            .chain(std::iter::from_fn(|| in_flight.try_join_next()))
-        {
+        for ended in ended.into_iter().chain(std::iter::from_fn(|| in_flight.try_join_next())) {
             match ended {
                 Ok((batch, true)) => {
                     finished.push(batch.way.lane);
                     done.extend(batch.numbers);
                 }
                 Ok((batch, false)) => {
-                    pauses.extend(
-                        batch
-                            .pauses_receiver
-                            .then(|| (batch.way.to.to_string(), batch.not_before)),
-                    );
+                    pauses.extend(batch.pauses_receiver.then(|| (batch.way.to.to_string(), batch.not_before)));
                     again.push(batch);
                 }
                 // A bug. The other lanes continue, and the next leader sends this message again.
@@ -174,14 +157,8 @@ fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Way
         }
     }
     if repeats {
-        for channel in Channel::read_all(view)?
-            .into_iter()
-            .filter(|channel| channel.format == Format::Alertmanager)
-        {
-            work.push((
-                find_way(view, NotifyTarget::Channel(channel.name), String::new(), None)?,
-                None,
-            ));
+        for channel in Channel::read_all(view)?.into_iter().filter(|channel| channel.format == Format::Alertmanager) {
+            work.push((find_way(view, NotifyTarget::Channel(channel.name), String::new(), None)?, None));
         }
     }
     Ok(work)
@@ -196,9 +173,7 @@ fn find_way(
 ) -> Result<Way, StorageFault> {
     let found = match &to {
         NotifyTarget::Channel(name) => Channel::read(view, name)?.map(|channel| (channel.format, channel.destination)),
-        NotifyTarget::Address(address) => Endpoint::parse_own(address)
-            .ok()
-            .map(|to| (to.format, to.destination())),
+        NotifyTarget::Address(address) => Endpoint::parse_own(address).ok().map(|to| (to.format, to.destination())),
     };
     let (format, destination) = found.unwrap_or((Format::Webhook, String::new()));
     let is_alarm = namespace.is_empty();
@@ -218,11 +193,7 @@ fn find_way(
         gathers: !is_alarm,
         is_end: ended_task.is_some(),
         is_split: false,
-        items_max: if ended_task.is_some() {
-            1
-        } else {
-            formats::items_max(format)
-        },
+        items_max: if ended_task.is_some() { 1 } else { formats::items_max(format) },
         to,
         namespace,
     })
@@ -236,15 +207,9 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     let Ok(Some((composed, newest))) = composed else {
         return true;
     };
-    let is_shared = |message: &Message| {
-        message
-            .items
-            .windows(2)
-            .any(|pair| pair[0].notice.namespace != pair[1].notice.namespace)
-    };
-    let has_shared = composed
-        .as_ref()
-        .is_ok_and(|(_, messages)| messages.iter().any(is_shared));
+    let is_shared =
+        |message: &Message| message.items.windows(2).any(|pair| pair[0].notice.namespace != pair[1].notice.namespace);
+    let has_shared = composed.as_ref().is_ok_and(|(_, messages)| messages.iter().any(is_shared));
     let outcome = match composed {
         Ok((endpoint, messages)) => {
             // The address of a channel is the cluster's.
@@ -319,10 +284,7 @@ fn compose(shared: &SharedNodeState, way: &Way, numbers: &[u64]) -> Option<(Comp
         let groups = notices.chunk_by(|one, other| !way.is_split || one.namespace == other.namespace);
         let items_max = formats::items_max(endpoint.format);
         let parts = groups.flat_map(|group| group.chunks(items_max));
-        (
-            endpoint,
-            parts.map(|part| Message::new(shared, &view, part.to_vec())).collect(),
-        )
+        (endpoint, parts.map(|part| Message::new(shared, &view, part.to_vec())).collect())
     });
     Some((composed, newest))
 }
@@ -382,10 +344,7 @@ async fn record_receiver(
     let id = ProblemId::for_receiver(namespace, to);
     let known = Problem::read(&shared.replica.view(), &id).or_stop();
     let (mut open, mut close, review) = (Vec::new(), Vec::new(), Vec::new());
-    match (
-        failure,
-        known.map(|known| shared.clock.now().millis_since(known.reported_at).abs()),
-    ) {
+    match (failure, known.map(|known| shared.clock.now().millis_since(known.reported_at).abs())) {
         (None, Some(age_ms)) if age_ms >= calm_ms => close.push(id),
         (None, _) => return,
         // One log entry a minute is enough for a receiver that refuses every run.
@@ -416,14 +375,8 @@ pub(super) async fn send_directly(
 ) -> Result<String, String> {
     let to = NotifyTarget::Channel(channel.to_owned());
     let (endpoint, message) = {
-        let (view, notice) = (
-            shared.replica.view(),
-            Notification::for_problem(&to, problem, stage, problem.since),
-        );
-        (
-            Endpoint::resolve(shared, &view, "", &to)?,
-            Message::new(shared, &view, vec![notice]),
-        )
+        let (view, notice) = (shared.replica.view(), Notification::for_problem(&to, problem, stage, problem.since));
+        (Endpoint::resolve(shared, &view, "", &to)?, Message::new(shared, &view, vec![notice]))
     };
     match Sender::new(shared).send_all(&endpoint, &[message]).await {
         SendOutcome::Taken(answer) => Ok(answer.to_string()),
@@ -435,15 +388,8 @@ pub(super) async fn send_directly(
 pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, String> {
     let name = &channel.name;
     let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
-    let report = Report {
-        text,
-        ..Report::default()
-    };
-    let problem = Problem::new(
-        ProblemId::new(ProblemKind::Cluster, "", "test"),
-        report,
-        shared.clock.now(),
-    );
+    let report = Report { text, ..Report::default() };
+    let problem = Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
     let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
     // Alertmanager resolves it by itself, and would not pass on an alert that is resolved at once.
     if channel.format == Format::PagerDuty {
@@ -470,9 +416,7 @@ async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<
 }
 
 fn retry_delay(tries: u32) -> Duration {
-    FIRST_RETRY_DELAY
-        .saturating_mul(3u32.saturating_pow(tries.saturating_sub(1)))
-        .min(RETRY_DELAY_MAX)
+    FIRST_RETRY_DELAY.saturating_mul(3u32.saturating_pow(tries.saturating_sub(1))).min(RETRY_DELAY_MAX)
 }
 
 #[cfg(test)]

@@ -120,11 +120,7 @@ mod tests {
 
     /// Returns an outbox of these requests, which are numbered from 0, and the numbers that it has dropped.
     fn outbox_of(requests: &[(&str, &str)]) -> (Outbox<usize>, Vec<usize>) {
-        let mut outbox = Outbox::new(OutboxLimits {
-            waiting: 8,
-            in_flight: 4,
-            in_flight_per_host: 2,
-        });
+        let mut outbox = Outbox::new(OutboxLimits { waiting: 8, in_flight: 4, in_flight_per_host: 2 });
         let routes = requests.iter().map(|(namespace, url)| Route::new(namespace, url));
         let numbered = routes.enumerate();
         let dropped = numbered.filter_map(|(n, route)| outbox.push(route, n)).collect();

@@ -50,10 +50,7 @@ pub(super) struct Pollers {
 
 impl Pollers {
     pub(super) fn new(workers_max: u32) -> Self {
-        Self {
-            newest: Mutex::default(),
-            places: Pool::new(workers_max as usize),
-        }
+        Self { newest: Mutex::default(), places: Pool::new(workers_max as usize) }
     }
 }
 
@@ -69,18 +66,13 @@ struct Poller {
 pub(super) async fn answer(leadership: &Leadership, caller: Caller, request: PollRequest) -> Result<PollReply, Status> {
     let shared = leadership.auth.shared.clone();
     let poll = Poll::read(request)?;
-    let term = leadership
-        .term()
-        .ok_or_else(|| convert::status_from_failure(&convert::not_leader(None)))?;
+    let term = leadership.term().ok_or_else(|| convert::status_from_failure(&convert::not_leader(None)))?;
     let ended = CancellationToken::new();
     let _ends_with_this_call = ended.clone().drop_guard();
     let connection = register_poll(&term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
     // A task of its own, because an opening must complete: a session that is not in the registry would never expire.
     let answered = tokio::spawn(async move {
-        let mut slot = ended
-            .run_until_cancelled(connection.lock())
-            .await
-            .ok_or_else(replaced_error)?;
+        let mut slot = ended.run_until_cancelled(connection.lock()).await.ok_or_else(replaced_error)?;
         let connection = match slot.take().filter(|connection| connection.can_serve(&poll)) {
             Some(connection) => connection,
             None => PolledConnection::open(shared, term, &caller, &poll).await?,
@@ -90,18 +82,12 @@ pub(super) async fn answer(leadership: &Leadership, caller: Caller, request: Pol
     });
     match timeout(ANSWER_TIMEOUT, answered).await {
         Ok(answer) => answer.map_err(|error| status::internal_error(&error.to_string()))?,
-        Err(_) => Err(status::failure(
-            FailureKind::NoQuorum,
-            "no quorum has confirmed the poll in time",
-        )),
+        Err(_) => Err(status::failure(FailureKind::NoQuorum, "no quorum has confirmed the poll in time")),
     }
 }
 
 fn replaced_error() -> Status {
-    status::failure(
-        FailureKind::WrongState,
-        "another poll of this instance has the same or a higher seq",
-    )
+    status::failure(FailureKind::WrongState, "another poll of this instance has the same or a higher seq")
 }
 
 /// Makes a poll the newest of its worker, and ends the one before.
@@ -126,14 +112,7 @@ fn register_poll(
             SharedConnection::default()
         }
     };
-    pollers.insert(
-        key,
-        Poller {
-            seq,
-            ended: ended.clone(),
-            connection: connection.clone(),
-        },
-    );
+    pollers.insert(key, Poller { seq, ended: ended.clone(), connection: connection.clone() });
     Ok(connection)
 }
 

@@ -89,23 +89,12 @@ impl Observer {
         }
         let mut known = Vec::new();
         for kind in ProblemKind::OBSERVED {
-            known.extend(Problem::scan(
-                &view,
-                Key::problems_range(kind as u8, None),
-                OBSERVED_PER_KIND_MAX,
-            )?);
+            known.extend(Problem::scan(&view, Key::problems_range(kind as u8, None), OBSERVED_PER_KIND_MAX)?);
         }
         let mut found = Findings::new();
         for fault in alarms::find_faults(shared, term, &view)? {
-            let report = Report {
-                text: fault.text,
-                advice: fault.advice.to_owned(),
-                ..Report::default()
-            };
-            found.insert(
-                ProblemId::new(ProblemKind::Cluster, "", fault.name),
-                (report, fault.patience),
-            );
+            let report = Report { text: fault.text, advice: fault.advice.to_owned(), ..Report::default() };
+            found.insert(ProblemId::new(ProblemKind::Cluster, "", fault.name), (report, fault.patience));
         }
         let has_worker = |run: &Run| term.registry.has_matching_worker(&WorkerRequirements::from_run(run));
         let mut runs: Vec<_> = known.iter().filter_map(|problem| problem.report.run).collect();
@@ -124,12 +113,7 @@ impl Observer {
         let advanced = std::mem::take(&mut *term.advanced_lines.lock());
         if meta.shutdown.is_none() {
             // Only this list has the runs that are snoozed or prefetched, or that wait for another run.
-            let page = next_page(
-                &view,
-                Table::Running,
-                Key::unfinished_runs_range(),
-                &mut self.next_unfinished,
-            )?;
+            let page = next_page(&view, Table::Running, Key::unfinished_runs_range(), &mut self.next_unfinished)?;
             self.lines.update(&view, &page, &known, &advanced, now)?;
             for (id, report) in self.lines.report_stalls(&view, &known, now, has_worker)? {
                 found.entry(id).or_insert((report, Duration::ZERO));
@@ -175,8 +159,7 @@ impl Observer {
     ) -> (Vec<(ProblemId, Report)>, Vec<ProblemId>) {
         let known: BTreeMap<_, _> = known.iter().map(|problem| (&problem.id, &problem.report)).collect();
         self.lasting.retain(|id, _| found.contains_key(id));
-        self.away
-            .retain(|id, _| !found.contains_key(id) && known.contains_key(id));
+        self.away.retain(|id, _| !found.contains_key(id) && known.contains_key(id));
         let (mut open, mut close, mut counts) = (Vec::new(), Vec::new(), BTreeMap::new());
         for &id in known.keys() {
             *counts.entry((id.kind, id.namespace.clone())).or_insert(0) += 1;
@@ -190,9 +173,7 @@ impl Observer {
             // `apply` would ignore it, in every round.
             let is_full = counts.get(&(id.kind, id.namespace.clone())) >= Some(&PROPOSED_PROBLEMS_MAX);
             // The text can change in each round, but the advice only with the cause.
-            let is_known = known
-                .get(&id)
-                .is_some_and(|old| (old.run, &old.advice) == (report.run, &report.advice));
+            let is_known = known.get(&id).is_some_and(|old| (old.run, &old.advice) == (report.run, &report.advice));
             if !is_known && now >= since + patience && !is_full {
                 open.push((id, report));
             }
@@ -230,11 +211,7 @@ fn read_unserved_runs(
         if now.millis_since(first.due) >= WAIT_MS_MAX
             && state::read_run(view, first.run)?.is_some_and(|run| !has_worker(&run))
         {
-            let limit = if entries.len() < OBSERVED_PER_KIND_MAX {
-                RUNS_PER_CLASS_MAX
-            } else {
-                1
-            };
+            let limit = if entries.len() < OBSERVED_PER_KIND_MAX { RUNS_PER_CLASS_MAX } else { 1 };
             let (from, to) = (Key::Ready(first).encode(), Key::end_of_ready_runs_with_priority(first));
             entries.extend(view.scan(Table::Ready, &from, &to, limit)?);
         }
@@ -266,24 +243,14 @@ fn inspect_run(
             let Some(measure) = describe_slowness(ran_ms, &status.recent) else {
                 return Ok(());
             };
-            let text = format!(
-                "has been running on {} since {}. {measure}.",
-                attempt.worker, attempt.assigned_at
-            );
+            let text = format!("has been running on {} since {}. {measure}.", attempt.worker, attempt.assigned_at);
             (ProblemKind::Slow, Duration::ZERO, text, "")
         }
         _ => return Ok(()),
     };
     if let Entry::Vacant(place) = found.entry(ProblemId::for_task(kind, run.id.task, &status)) {
         let report = Report::for_task(view, run.id.task, text)?;
-        place.insert((
-            Report {
-                run: Some(run.id),
-                advice: advice.to_owned(),
-                ..report
-            },
-            patience,
-        ));
+        place.insert((Report { run: Some(run.id), advice: advice.to_owned(), ..report }, patience));
     }
     Ok(())
 }
@@ -340,16 +307,9 @@ mod tests {
             (300, None, Skipped, false),
             (301, None, Skipped, true),
         ] {
-            let mut recent = RecentActivity {
-                usual_ms: usual_s.map(|s| s * 1000),
-                ..RecentActivity::default()
-            };
+            let mut recent = RecentActivity { usual_ms: usual_s.map(|s| s * 1000), ..RecentActivity::default() };
             recent.strip.push(last);
-            assert_eq!(
-                describe_slowness(ran_s * 1000, &recent).is_some(),
-                is_slow,
-                "{ran_s} s, usually {usual_s:?}"
-            );
+            assert_eq!(describe_slowness(ran_s * 1000, &recent).is_some(), is_slow, "{ran_s} s, usually {usual_s:?}");
         }
     }
 }

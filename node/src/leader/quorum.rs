@@ -49,10 +49,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>) {
 }
 
 async fn has_quorum(shared: &SharedNodeState) -> bool {
-    let belongs = matches!(
-        &*shared.replica.watch_bootstrap_state().borrow(),
-        BootstrapState::Done { .. }
-    );
+    let belongs = matches!(&*shared.replica.watch_bootstrap_state().borrow(), BootstrapState::Done { .. });
     !belongs || shared.replica.read_barrier().await.is_ok()
 }
 
@@ -63,9 +60,7 @@ async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeM
     channels.retain(|Channel { name, format, .. }| {
         config.default_channels().contains(name) && (told.get(name) != Some(&true) || *format == Format::Alertmanager)
     });
-    let sent = channels
-        .iter()
-        .map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
+    let sent = channels.iter().map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
     for (answer, channel) in join_all(sent).await.into_iter().zip(channels) {
         if let Err(problem) = &answer {
             tracing::warn!(channel = channel.name, problem, "alarm not sent");
@@ -93,11 +88,7 @@ fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
             .to_owned(),
         ..Report::default()
     };
-    Problem::new(
-        ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")),
-        report,
-        shared.clock.now(),
-    )
+    Problem::new(ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")), report, shared.clock.now())
 }
 
 /// Whether this node speaks for those that it reaches. A restored cluster says nothing before it is started.

@@ -35,22 +35,15 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut calendars = None;
     for look in 0u32.. {
         let meta = state::read_counters_and_flags(&shared.replica.view()).or_stop();
-        let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 {
-            shared.zones.refresh()
-        } else {
-            shared.zones.version()
-        };
+        let own =
+            if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 { shared.zones.refresh() } else { shared.zones.version() };
         if own.version != meta.zone_data {
             if meta.zone_data.is_empty() {
                 // A new cluster, without tasks yet; or its time was set back.
                 recompute_run_times(&shared, &term, TaskSelection::All).await;
                 release_runs_delayed_by_clock_reset(&shared, &term).await;
             } else if own.version > meta.zone_data {
-                tracing::info!(
-                    from = meta.zone_data,
-                    to = own.version,
-                    "newer time zone data, recomputing run times"
-                );
+                tracing::info!(from = meta.zone_data, to = own.version, "newer time zone data, recomputing run times");
                 recompute_run_times(&shared, &term, TaskSelection::Zoned).await;
             }
             let command = Command::SetZoneData { version: own.version };
@@ -235,11 +228,8 @@ mod tests {
     /// Vancouver stays on summer time since 2026. A cluster that began with older data has 09:00 as 17:00 UTC.
     #[test]
     fn newer_zone_data_moves_the_next_run_of_affected_tasks() {
-        let daily = |zone: &str| Schedule::Cron {
-            expr: "0 9 * * *".into(),
-            zone: zone.into(),
-            dst: DstPolicy::default(),
-        };
+        let daily =
+            |zone: &str| Schedule::Cron { expr: "0 9 * * *".into(), zone: zone.into(), dst: DstPolicy::default() };
         let tasks = [
             ("America/Vancouver", at("2026-12-25T17:00:00Z")),
             ("Europe/Zurich", at("2026-12-25T08:00:00Z")),

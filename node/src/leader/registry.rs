@@ -125,32 +125,19 @@ struct Lease {
 
 impl Lease {
     fn with_full_duration(since: Duration) -> Self {
-        Self {
-            since,
-            before: Duration::ZERO,
-            due: LEASE_WITH_MARGIN,
-            expired: false,
-        }
+        Self { since, before: Duration::ZERO, due: LEASE_WITH_MARGIN, expired: false }
     }
 
     /// Returns a full lease that also covers the wait behind the other sessions.
     fn with_reconnect_time(since: Duration, sessions: usize) -> Self {
         let wait = RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
-        Self {
-            due: LEASE_WITH_MARGIN.saturating_add(wait),
-            ..Self::with_full_duration(since)
-        }
+        Self { due: LEASE_WITH_MARGIN.saturating_add(wait), ..Self::with_full_duration(since) }
     }
 
     /// Continues the count of an earlier leader.
     fn from_recorded_silence(since: Duration, silence: WorkerContactLoss) -> Self {
         let before = Duration::from_millis(silence.ms);
-        Self {
-            since,
-            before,
-            due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY),
-            expired: true,
-        }
+        Self { since, before, due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY), expired: true }
     }
 
     fn worker_silence_duration(&self, now: Duration) -> Duration {
@@ -208,17 +195,11 @@ impl WorkerRegistry {
     /// Reads the live sessions from the tables. Each gets a full lease, unless that has expired under an earlier leader.
     pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, StorageFault> {
         let now = clock.since_boot();
-        let mut state = State {
-            quorum_at: now,
-            drained: state::drained_worker_names(view)?,
-            ..State::default()
-        };
+        let mut state = State { quorum_at: now, drained: state::drained_worker_names(view)?, ..State::default() };
         let sessions = state::sessions(view)?;
         let full = Lease::with_reconnect_time(now, sessions.len());
         for (id, session) in sessions {
-            let lease = session
-                .silence
-                .map_or(full, |silence| Lease::from_recorded_silence(now, silence));
+            let lease = session.silence.map_or(full, |silence| Lease::from_recorded_silence(now, silence));
             let opened = SessionParams {
                 worker: session.worker,
                 journal: session.journal,
@@ -288,22 +269,17 @@ impl WorkerRegistry {
         let is_namesake =
             |entry: &SessionEntry| entry.link.is_some() && entry.journal != journal && entry.namespaces == *namespaces;
         let ids = state.by_name.get(worker).into_iter().flatten().copied();
-        ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake))
-            .collect()
+        ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake)).collect()
     }
 
     /// Removes a connection from its session, unless a newer one has replaced it.
     pub(crate) fn detach_link(&self, id: SessionId, link: &Arc<Link>) {
-        self.state
-            .lock()
-            .update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
+        self.state.lock().update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
     }
 
     /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
-        self.state
-            .lock()
-            .update_session(id, |entry| entry.draining |= entry.uses_connection(link));
+        self.state.lock().update_session(id, |entry| entry.draining |= entry.uses_connection(link));
     }
 
     /// Returns the connection state and lease start of a session.
@@ -357,10 +333,7 @@ impl WorkerRegistry {
                 link.send_and_close(redirect_message(leader.clone()));
             }
         }
-        *state = State {
-            closed: Some(leader),
-            ..State::default()
-        };
+        *state = State { closed: Some(leader), ..State::default() };
     }
 
     pub(crate) fn session_link(&self, id: SessionId) -> Option<Arc<Link>> {
@@ -369,26 +342,15 @@ impl WorkerRegistry {
 
     pub(crate) fn connected_sessions(&self) -> Vec<(SessionId, Arc<Link>)> {
         let state = self.state.lock();
-        state
-            .sessions
-            .iter()
-            .filter_map(|(id, entry)| Some((*id, entry.link.clone()?)))
-            .collect()
+        state.sessions.iter().filter_map(|(id, entry)| Some((*id, entry.link.clone()?))).collect()
     }
 
     /// Returns the number of connected workers that take runs of users, their slots, and their free slots.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
         let state = self.state.lock();
-        let linked = state
-            .sessions
-            .values()
-            .filter(|entry| entry.link.is_some() && serves_users(&entry.queues));
+        let linked = state.sessions.values().filter(|entry| entry.link.is_some() && serves_users(&entry.queues));
         linked.fold((0, 0, 0), |(workers, slots, free), entry| {
-            (
-                workers + 1,
-                slots + u64::from(entry.slots),
-                free + u64::from(entry.free_slots()),
-            )
+            (workers + 1, slots + u64::from(entry.slots), free + u64::from(entry.free_slots()))
         })
     }
 
@@ -409,10 +371,7 @@ impl WorkerRegistry {
         let mut slots = self.slots();
         let session = slots.choose_for_new_run(demands)?;
         slots.0.update_session(session, |entry| entry.reserved += 1);
-        Some(Reservation {
-            registry: self,
-            session,
-        })
+        Some(Reservation { registry: self, session })
     }
 
     /// Stores an attempt's progress, if the run may have a slot of this session. That bounds memory.
@@ -438,11 +397,7 @@ impl WorkerRegistry {
 
     /// Stores a heartbeat until a quorum confirms it.
     pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
-        let beat = PendingHeartbeat {
-            link: link.clone(),
-            seq,
-            received: self.clock.since_boot(),
-        };
+        let beat = PendingHeartbeat { link: link.clone(), seq, received: self.clock.since_boot() };
         self.state.lock().beats.insert(id, beat);
         self.beat.notify_one();
     }
@@ -463,10 +418,7 @@ impl WorkerRegistry {
             };
             entry.lease = Lease::with_full_duration(entry.lease.since.max(beat.received));
             let heartbeat_ack = Some(HeartbeatAck { seq: beat.seq });
-            beat.link.send(ToWorker {
-                heartbeat_ack,
-                ..ToWorker::default()
-            });
+            beat.link.send(ToWorker { heartbeat_ack, ..ToWorker::default() });
         }
     }
 
@@ -474,18 +426,13 @@ impl WorkerRegistry {
     pub(super) fn time_until_next_expiry(&self, now: Duration) -> Option<Duration> {
         let state = self.state.lock();
         let leases = state.sessions.values().map(|entry| entry.lease);
-        leases
-            .map(|lease| lease.due.saturating_sub(lease.worker_silence_duration(now)))
-            .min()
+        leases.map(|lease| lease.due.saturating_sub(lease.worker_silence_duration(now))).min()
     }
 
     /// Whether a worker has missed a heartbeat.
     pub(super) fn has_worker_missed_heartbeat(&self, now: Duration) -> bool {
         let state = self.state.lock();
-        state
-            .sessions
-            .values()
-            .any(|entry| entry.lease.worker_silence_duration(now) >= MISSED_HEARTBEAT_THRESHOLD)
+        state.sessions.values().any(|entry| entry.lease.worker_silence_duration(now) >= MISSED_HEARTBEAT_THRESHOLD)
     }
 
     /// Returns the expiries that are due, and stops assigning runs to their sessions. A quorum has just confirmed this leader.
@@ -584,18 +531,12 @@ impl SessionEntry {
     }
 
     fn used_slots(&self) -> u32 {
-        u32::try_from(self.held.len())
-            .unwrap_or(u32::MAX)
-            .saturating_add(self.reserved)
+        u32::try_from(self.held.len()).unwrap_or(u32::MAX).saturating_add(self.reserved)
     }
 
     /// Returns the free slots; 0 if the worker is disconnected or leaving.
     fn free_slots(&self) -> u32 {
-        if self.accepts_runs() {
-            self.slots.saturating_sub(self.used_slots())
-        } else {
-            0
-        }
+        if self.accepts_runs() { self.slots.saturating_sub(self.used_slots()) } else { 0 }
     }
 
     fn accepts_runs(&self) -> bool {
@@ -605,23 +546,13 @@ impl SessionEntry {
 
 /// Returns the message that makes a worker open its session again immediately.
 fn reopen_message(reason: &str) -> ToWorker {
-    let refused = Refused {
-        reason: reason.to_owned(),
-        retry_after_ms: 1,
-        new_journal: false,
-    };
-    ToWorker {
-        refused: Some(refused),
-        ..ToWorker::default()
-    }
+    let refused = Refused { reason: reason.to_owned(), retry_after_ms: 1, new_journal: false };
+    ToWorker { refused: Some(refused), ..ToWorker::default() }
 }
 
 /// Returns the message that redirects a worker to the leader.
 pub(crate) fn redirect_message(leader: String) -> ToWorker {
-    ToWorker {
-        redirect: Some(Redirect { leader }),
-        ..ToWorker::default()
-    }
+    ToWorker { redirect: Some(Redirect { leader }), ..ToWorker::default() }
 }
 
 #[cfg(test)]

@@ -86,10 +86,7 @@ fn plan_round(
     }
     let mut cache = CalendarCache::default();
     let mut calendars = |task: &TaskStatus| cache.get_or_compile(view, zones, &task.namespace, &task.bounds.calendars);
-    let mut inputs = PairingInputs {
-        zones,
-        calendars: &mut calendars,
-    };
+    let mut inputs = PairingInputs { zones, calendars: &mut calendars };
     let mut commands = Vec::new();
     for run in runs {
         commands.extend(plan_release(view, &mut inputs, run)?);

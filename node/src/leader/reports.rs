@@ -58,13 +58,7 @@ pub(super) struct Queue {
 /// Returns a queue and its receiver.
 pub(super) fn new_queue() -> (Queue, mpsc::Receiver<Report>) {
     let (tx, rx) = mpsc::channel(QUEUE_MAX);
-    (
-        Queue {
-            tx,
-            open: Mutex::default(),
-        },
-        rx,
-    )
+    (Queue { tx, open: Mutex::default() }, rx)
 }
 
 impl Queue {
@@ -115,9 +109,7 @@ fn is_retryable(e: &ProposeError) -> bool {
 }
 
 fn mark_answered(term: &LeaderTerm, report: &Report) {
-    term.reports
-        .lock_unanswered_reports()
-        .remove(&(report.kind, report.session, report.run, report.token));
+    term.reports.lock_unanswered_reports().remove(&(report.kind, report.session, report.run, report.token));
 }
 
 fn answer_report(
@@ -129,15 +121,11 @@ fn answer_report(
 ) {
     mark_answered(term, report);
     let (run, token) = (report.run, report.token);
-    let (_, message) = answers
-        .entry(report.session)
-        .or_insert_with(|| (report.link.clone(), ToWorker::default()));
+    let (_, message) = answers.entry(report.session).or_insert_with(|| (report.link.clone(), ToWorker::default()));
     match (report.kind, result) {
         (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
             // The rest of the batch no longer matters to this worker.
-            report
-                .link
-                .send_and_close(restored_journal_refusal(shared, &reject.to_string()));
+            report.link.send_and_close(restored_journal_refusal(shared, &reject.to_string()));
         }
         (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
         (ReportKind::GrantWanted, Err(e)) => {
@@ -174,9 +162,7 @@ mod tests {
     fn temporarily_rejected_report_is_retryable() {
         let full = Rejection::overloaded("too many changes in one entry", 100);
         assert!(is_retryable(&ProposeError::Reject(full)));
-        let ended = Rejection::NoSession {
-            session: SessionId::default(),
-        };
+        let ended = Rejection::NoSession { session: SessionId::default() };
         assert!(!is_retryable(&ProposeError::Reject(ended)));
     }
 }

@@ -70,9 +70,7 @@ impl WorkerGateway for WorkerGrpcService {
 
     async fn poll(&self, request: Request<pb::PollRequest>) -> Result<Response<pb::PollReply>, Status> {
         let (caller, request) = auth::split_request(request)?;
-        polls::answer(&self.leadership, caller, request)
-            .await
-            .map(Response::new)
+        polls::answer(&self.leadership, caller, request).await.map(Response::new)
     }
 }
 
@@ -98,10 +96,7 @@ async fn serve_worker_connection(
         Ok(connected) => connected,
         Err(failure) => {
             if matches!(failure.kind(), FailureKind::Denied | FailureKind::Unauthenticated) {
-                leadership
-                    .auth
-                    .usage()
-                    .record_refusal(Some(caller.principal), caller.address, Call::Connect);
+                leadership.auth.usage().record_refusal(Some(caller.principal), caller.address, Call::Connect);
             }
             return link.send_and_close(last_message(shared, failure));
         }
@@ -156,11 +151,7 @@ fn worker_proposal_item(caller: &Caller, command: Command) -> CommandWithOrigin 
 
 fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
     ToWorker {
-        refused: Some(Refused {
-            reason: reason.into(),
-            retry_after_ms,
-            new_journal: false,
-        }),
+        refused: Some(Refused { reason: reason.into(), retry_after_ms, new_journal: false }),
         ..ToWorker::default()
     }
 }
@@ -193,10 +184,7 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
     }
-    let (worker, theirs) = (
-        truncate_for_message(&hello.worker),
-        truncate_for_message(&hello.cluster),
-    );
+    let (worker, theirs) = (truncate_for_message(&hello.worker), truncate_for_message(&hello.cluster));
     shared.counters.workers_refused.add(1);
     tracing::warn!(worker, cluster = theirs, "worker of another cluster refused");
     let reason = format!(
@@ -234,9 +222,7 @@ pub(super) async fn open_session(
     link: &Arc<Link>,
 ) -> Result<WorkerConnection, Failure> {
     if hello.node.is_some() && matches!(caller.principal, Principal::Token(_)) {
-        return Err(invalid_hello(
-            "only a node's own worker is part of a node, and it has the cluster key",
-        ));
+        return Err(invalid_hello("only a node's own worker is part of a node, and it has the cluster key"));
     }
     if let Some(refusal) = refuse_other_cluster(shared, &hello) {
         return Err(refusal);
@@ -249,23 +235,12 @@ pub(super) async fn open_session(
     }
     let (draining, prefetch, dedicated) = (hello.draining || is_removed, hello.prefetch, hello.dedicated);
     let command = session_open_from_wire(hello).map_err(invalid_hello)?;
-    let Command::SessionOpen {
-        worker,
-        journal,
-        slots,
-        labels,
-        queues,
-        ..
-    } = &command
-    else {
+    let Command::SessionOpen { worker, journal, slots, labels, queues, .. } = &command else {
         return Err(invalid_hello("the Hello is invalid"));
     };
     validate::validate_name("worker", worker).map_err(invalid_hello)?;
     if labels.len() > LABELS_MAX {
-        return Err(invalid_hello(format!(
-            "labels: {} given, at most {LABELS_MAX}",
-            labels.len()
-        )));
+        return Err(invalid_hello(format!("labels: {} given, at most {LABELS_MAX}", labels.len())));
     }
     for (label, value) in labels {
         validate::validate_name("labels", label).map_err(invalid_hello)?;
@@ -274,9 +249,7 @@ pub(super) async fn open_session(
     for queue in queues {
         validate::validate_name("queues", queue).map_err(invalid_hello)?;
     }
-    let namesakes = term
-        .registry
-        .namesakes(worker, *journal, &caller.access.rights.namespaces);
+    let namesakes = term.registry.namesakes(worker, *journal, &caller.access.rights.namespaces);
     let is_no_lesser = |holder| could_holder_open(&shared.replica.view(), holder, worker, labels, queues).or_stop();
     if namesakes.into_iter().any(is_no_lesser) {
         shared.counters.workers_refused.add(1);
@@ -287,25 +260,15 @@ pub(super) async fn open_session(
     let (journal, slots) = (*journal, *slots);
     let (labels, queues) = (labels.clone(), queues.clone());
     let (id, bound, dispositions) = match propose_item(shared, worker_proposal_item(caller, command)).await {
-        Ok(Reply::Session {
-            id,
-            bound,
-            dispositions,
-        }) => (id, bound, dispositions),
+        Ok(Reply::Session { id, bound, dispositions }) => (id, bound, dispositions),
         Ok(_) => {
-            return Err(convert::failure(
-                FailureKind::Internal,
-                "unexpected reply to the opening of a session",
-            ));
+            return Err(convert::failure(FailureKind::Internal, "unexpected reply to the opening of a session"));
         }
         Err(e) => return Err(status::to_failure(&e)),
     };
     // `apply` has decided its name and its namespaces.
     let Some(Session { worker, namespaces, .. }) = state::session(&shared.replica.view(), id).or_stop() else {
-        return Err(convert::failure(
-            FailureKind::OutcomeUnknown,
-            "the session has ended; open it again",
-        ));
+        return Err(convert::failure(FailureKind::OutcomeUnknown, "the session has ended; open it again"));
     };
     // Queue the welcome before registering the connection, so that no other message comes first.
     let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
@@ -322,11 +285,7 @@ pub(super) async fn open_session(
         bound,
         dedicated,
     };
-    if !term
-        .registry
-        .attach_link(id, opened, link, || shared.replica.view())
-        .or_stop()
-    {
+    if !term.registry.attach_link(id, opened, link, || shared.replica.view()).or_stop() {
         return Err(convert::not_leader(shared.remote_leader_address().as_deref()));
     }
     // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
@@ -335,13 +294,7 @@ pub(super) async fn open_session(
     let held = assigned_runs_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
     send_in_parts(link, held);
     tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
-    Ok(WorkerConnection {
-        caller: caller.clone(),
-        session: id,
-        bound,
-        worker,
-        link: link.clone(),
-    })
+    Ok(WorkerConnection { caller: caller.clone(), session: id, bound, worker, link: link.clone() })
 }
 
 /// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name continue.
@@ -352,9 +305,7 @@ fn welcome_message(
     cluster: String,
 ) -> ToWorker {
     let with = |kinds: &[HeldAttemptAction]| {
-        let named = dispositions
-            .iter()
-            .filter(|(_, _, disposition)| kinds.contains(disposition));
+        let named = dispositions.iter().filter(|(_, _, disposition)| kinds.contains(disposition));
         named.map(|(run, token, _)| attempt_to_wire(*run, *token)).collect()
     };
     ToWorker {
@@ -380,12 +331,7 @@ impl WorkerConnection {
         };
         for request in &message.grant_requests {
             if let Some((run, token)) = self.parse_attempt(Some(request)) {
-                let command = Command::Grant {
-                    run,
-                    token,
-                    session: self.session,
-                    position,
-                };
+                let command = Command::Grant { run, token, session: self.session, position };
                 self.queue_report(term, ReportKind::GrantWanted, run, token, command);
             }
         }
@@ -415,8 +361,7 @@ impl WorkerConnection {
 
     fn parse_attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, AttemptToken)> {
         let read = attempt_from_wire(attempt);
-        read.inspect_err(|e| tracing::warn!(worker = self.worker, error = %e, "invalid attempt id from worker"))
-            .ok()
+        read.inspect_err(|e| tracing::warn!(worker = self.worker, error = %e, "invalid attempt id from worker")).ok()
     }
 
     fn queue_report(&self, term: &LeaderTerm, kind: ReportKind, run: RunId, token: AttemptToken, command: Command) {
@@ -437,13 +382,8 @@ impl WorkerConnection {
         };
         match result_from_wire(completed.result.unwrap_or_default()) {
             Ok(result) => {
-                let command = Command::Complete {
-                    run,
-                    token,
-                    session: self.session,
-                    position,
-                    result: Box::new(result),
-                };
+                let command =
+                    Command::Complete { run, token, session: self.session, position, result: Box::new(result) };
                 self.queue_report(term, ReportKind::Ended, run, token, command);
             }
             Err(e) => {
@@ -459,20 +399,9 @@ impl WorkerConnection {
         let reason = truncate_reason(&nack.reason).to_owned();
         let session = self.session;
         let command = if position.is_some() {
-            Command::NotStarted {
-                run,
-                token,
-                session,
-                position,
-                reason,
-            }
+            Command::NotStarted { run, token, session, position, reason }
         } else {
-            Command::Nack {
-                run,
-                token,
-                session,
-                reason,
-            }
+            Command::Nack { run, token, session, reason }
         };
         self.queue_report(term, ReportKind::Refused, run, token, command);
     }
@@ -494,9 +423,7 @@ impl WorkerConnection {
     async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
         let (session, bound) = (self.session, self.bound);
         let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
-        let kept: BTreeSet<RunId> = kept
-            .filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0))
-            .collect();
+        let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0)).collect();
         let close = worker_proposal_item(&self.caller, Command::SessionClose { session, bound, kept });
         loop {
             match propose_item(shared, close.clone()).await {

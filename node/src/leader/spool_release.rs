@@ -26,10 +26,8 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         // this duty, so the wait cannot fail.
         let _ = confirmed.wait_for(|yes| *yes).await;
         let (view, zones, now) = (shared.replica.view(), shared.zones.clone(), shared.clock.now());
-        let items = offload(move || plan_spool_release(&view, &zones, now))
-            .await
-            .map(StopOnFault::or_stop)
-            .unwrap_or_default();
+        let items =
+            offload(move || plan_spool_release(&view, &zones, now)).await.map(StopOnFault::or_stop).unwrap_or_default();
         if items.is_empty() {
             term.drain.notified().await;
             continue;

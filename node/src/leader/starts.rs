@@ -43,11 +43,7 @@ impl AssignedAttempt {
         term: &LeaderTerm,
         view: &impl View,
     ) -> Result<Option<Run>, StorageFault> {
-        let Self {
-            run: id,
-            token,
-            session,
-        } = self;
+        let Self { run: id, token, session } = self;
         let run =
             state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
         let Some(run) = run else { return Ok(None) };
@@ -55,9 +51,7 @@ impl AssignedAttempt {
             return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
         };
         let Some(attempt) = run.attempts.iter().find(|attempt| attempt.token == token) else {
-            return Err(StorageFault::Inconsistent(format!(
-                "running run {id} has no attempt {token}"
-            )));
+            return Err(StorageFault::Inconsistent(format!("running run {id} has no attempt {token}")));
         };
         let status = state::read_task_status(view, id.task)?;
         let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
@@ -82,22 +76,12 @@ impl AssignedAttempt {
                     return Ok(None);
                 }
             };
-        let delivery = if attempt.at_most_once {
-            DeliveryGuarantee::AtMostOnce
-        } else {
-            DeliveryGuarantee::AtLeastOnce
-        };
-        let parent = run
-            .parent()
-            .map(|parent| state::read_run(view, parent))
-            .transpose()?
-            .flatten();
+        let delivery =
+            if attempt.at_most_once { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce };
+        let parent = run.parent().map(|parent| state::read_run(view, parent)).transpose()?.flatten();
         // A child has neither parameters nor inputs of its own.
         let whole = parent.as_ref().unwrap_or(&run);
-        let inputs = whole
-            .inputs
-            .iter()
-            .map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
+        let inputs = whole.inputs.iter().map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
         let (action, params) = match fill_in_params(&mut task.spec, &whole.params) {
             Ok(filled) => filled,
             Err(refusal) => {
@@ -173,10 +157,7 @@ fn fill_in_params(task: &mut TaskSpec, values: &[(String, String)]) -> Result<(V
         return Ok((std::mem::take(&mut task.action.bytes), trigger_params(values)));
     }
     let values = with_param_defaults(&task.params, values);
-    Ok((
-        action_for_run(task, &values)?.encode_unchecked()?.bytes,
-        trigger_params(&values),
-    ))
+    Ok((action_for_run(task, &values)?.encode_unchecked()?.bytes, trigger_params(&values)))
 }
 
 /// Values of secrets, by name.
@@ -198,9 +179,7 @@ fn check_rules_and_load_secrets(
     }
     let mut values = SecretValues::new();
     for name in secret_names(&action) {
-        match decrypt_secret(shared, view, (namespace, name), |secret| {
-            may_use_secret(secret, &action)
-        })? {
+        match decrypt_secret(shared, view, (namespace, name), |secret| may_use_secret(secret, &action))? {
             Ok(value) => drop(values.insert(name.to_owned(), value)),
             Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
         }
@@ -219,11 +198,7 @@ pub(super) fn decrypt_secret(
         Ok(secret) => secret,
         Err(problem) => return Ok(Err(problem)),
     };
-    let place = SecretId {
-        namespace,
-        name,
-        version: secret.version,
-    };
+    let place = SecretId { namespace, name, version: secret.version };
     let key = sealed::key_for_epoch(&shared.keys, &state::read_cluster_key_record(view)?, secret.value.epoch);
     let opened = key.and_then(|key| sealed::decrypt(&key, place, &secret.value));
     Ok(match opened {
@@ -246,9 +221,7 @@ pub(crate) fn find_secret(
             "is only for http tasks to {}, without a header Host, X-Forwarded-Host or Forwarded; a host alone means HTTPS on port 443",
             secret.hosts
         )),
-        None => Err(format!(
-            "does not exist in namespace {namespace:?}; create it with `schedcli secret set`"
-        )),
+        None => Err(format!("does not exist in namespace {namespace:?}; create it with `schedcli secret set`")),
     })
 }
 

@@ -53,10 +53,7 @@ type EarliestDueByPriority = BTreeMap<i8, Timestamp>;
 
 /// Returns the highest priority that may have a due entry.
 fn highest_due_priority(heads: &EarliestDueByPriority, now: Timestamp) -> Option<i8> {
-    heads
-        .iter()
-        .rfind(|(_, head)| **head <= now)
-        .map(|(priority, _)| *priority)
+    heads.iter().rfind(|(_, head)| **head <= now).map(|(priority, _)| *priority)
 }
 
 /// Wakes the ticker for a due time.
@@ -90,18 +87,13 @@ impl TickerWaker {
     fn merge_earliest_due_times(&self, noted: EarliestDueByPriority) {
         let mut heads = self.lock_earliest_due_times();
         for (priority, at) in noted {
-            heads
-                .entry(priority)
-                .and_modify(|head| *head = at.min(*head))
-                .or_insert(at);
+            heads.entry(priority).and_modify(|head| *head = at.min(*head)).or_insert(at);
         }
     }
 
     /// Removes the heads that are due. The ticker puts them back after its round.
     fn take_due_priorities(&self, now: Timestamp) -> EarliestDueByPriority {
-        self.lock_earliest_due_times()
-            .extract_if(.., |_, head| *head <= now)
-            .collect()
+        self.lock_earliest_due_times().extract_if(.., |_, head| *head <= now).collect()
     }
 }
 
@@ -175,11 +167,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         let view = shared.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
         let turn_at = next_turn.take().unwrap_or(began + TURN_INTERVAL);
-        let selection = if began < turn_at {
-            Selection::Front
-        } else {
-            Selection::OtherNamespaces
-        };
+        let selection = if began < turn_at { Selection::Front } else { Selection::OtherNamespaces };
         let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
         let Ok((round, kept)) = planned else {
             // The panic is logged. Only the cache is lost.
@@ -200,21 +188,13 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             wake.merge_earliest_due_times(round.heads);
             continue;
         }
-        ready_before_burst = if round.in_burst {
-            ready_before_burst.min(round.ready)
-        } else {
-            round.ready
-        };
+        ready_before_burst = if round.in_burst { ready_before_burst.min(round.ready) } else { round.ready };
         let burst = highest_due_priority(&round.heads, now);
         let settled = propose_due_batch(&shared, &term, &round).await;
         if selection == Selection::Front && (round.full || settled == DueBatchOutcome::Some) {
             next_turn = Some(turn_at);
         }
-        wake.merge_earliest_due_times(if settled == DueBatchOutcome::All {
-            round.heads
-        } else {
-            heads
-        });
+        wake.merge_earliest_due_times(if settled == DueBatchOutcome::All { round.heads } else { heads });
         match settled {
             DueBatchOutcome::Nothing => tokio::time::sleep(RETRY_DELAY).await,
             DueBatchOutcome::All if !round.full && !round.behind => sleep_until(began + BATCH_INTERVAL).await,
@@ -238,9 +218,7 @@ async fn wait_for_workers_to_catch_up(
     while Instant::now() < until
         && highest_due_priority(&wake.lock_earliest_due_times(), shared.clock.now()) <= priority
     {
-        let ready = state::read_counters_and_flags(&shared.replica.shared_view())
-            .or_stop()
-            .ready;
+        let ready = state::read_counters_and_flags(&shared.replica.shared_view()).or_stop().ready;
         if !(ITEMS_PER_BATCH + 1..8 * ITEMS_PER_BATCH).contains(&ready.saturating_sub(ready_before)) {
             return;
         }
@@ -277,22 +255,15 @@ async fn propose_due_batch(shared: &SharedNodeState, term: &LeaderTerm, round: &
     let mut items = Vec::with_capacity(4 + round.others.len());
     let mut placed = Vec::new();
     if !round.fires.is_empty() {
-        let fire = Command::Fire {
-            leader_since: term.since,
-            items: round.fires.clone(),
-        };
+        let fire = Command::Fire { leader_since: term.since, items: round.fires.clone() };
         items.push(CommandWithOrigin::from_leader(fire));
         placed = reserve_slots(term, &round.first_runs);
         if !placed.is_empty() {
-            items.push(CommandWithOrigin::from_leader(Command::Assign {
-                items: placed.clone(),
-            }));
+            items.push(CommandWithOrigin::from_leader(Command::Assign { items: placed.clone() }));
         }
     }
     if !round.dues.is_empty() {
-        items.push(CommandWithOrigin::from_leader(Command::Due {
-            runs: round.dues.clone(),
-        }));
+        items.push(CommandWithOrigin::from_leader(Command::Due { runs: round.dues.clone() }));
     }
     items.extend(round.others.iter().cloned().map(CommandWithOrigin::from_leader));
     let commands = items.len();
@@ -354,12 +325,7 @@ fn record_fire_result(
     result: Option<Result<Reply, ProposeError>>,
 ) -> usize {
     match result {
-        Some(Ok(Reply::Fired {
-            runs,
-            refused,
-            missed,
-            closed,
-        })) => {
+        Some(Ok(Reply::Fired { runs, refused, missed, closed })) => {
             counters.fired.add(runs.len() as u64);
             counters.refused.add(refused.into());
             counters.missed.add(missed);
@@ -408,12 +374,8 @@ impl Planner {
             self.zone_data.clone_from(&meta.zone_data);
         }
         let shut_down = held || meta.shutdown.is_some();
-        let mut round = DueBatch {
-            in_burst: meta.burst.is_some(),
-            shut_down,
-            ready: meta.ready,
-            ..DueBatch::default()
-        };
+        let mut round =
+            DueBatch { in_burst: meta.burst.is_some(), shut_down, ready: meta.ready, ..DueBatch::default() };
         if round.shut_down {
             return Ok(round);
         }
@@ -425,11 +387,7 @@ impl Planner {
                 }
             }
             // The front is still due.
-            return Ok(DueBatch {
-                full: true,
-                heads,
-                ..round
-            });
+            return Ok(DueBatch { full: true, heads, ..round });
         }
         for (priority, head) in heads.into_iter().rev() {
             let head = self.add_due_entries_in_range(
@@ -492,12 +450,7 @@ impl Planner {
         if status.pause.is_some() {
             let (next, paused) = self.plan_resume(view, id, &status, now)?;
             let task = TaskRef::Id(id);
-            round.others.push(Command::Resume {
-                task,
-                generation: status.generation,
-                next,
-                paused,
-            });
+            round.others.push(Command::Resume { task, generation: status.generation, next, paused });
             return Ok(());
         }
         if let NextRun::GaveUp { searched_until, .. } = status.next {
@@ -537,16 +490,13 @@ impl Planner {
             tracing::warn!(task = %id, "search for the next run gave up, will retry later");
             round.gave_up += 1;
         }
-        round
-            .first_runs
-            .extend(immediately_assignable_runs(&status, &item, firing_since));
+        round.first_runs.extend(immediately_assignable_runs(&status, &item, firing_since));
         round.fires.push(item);
         Ok(())
     }
 
     fn calendars_of(&mut self, view: &impl View, status: &TaskStatus) -> Result<Calendars, StorageFault> {
-        self.calendars
-            .get_or_compile(view, &*self.zones, &status.namespace, &status.bounds.calendars)
+        self.calendars.get_or_compile(view, &*self.zones, &status.namespace, &status.bounds.calendars)
     }
 
     fn recurrence(
@@ -557,15 +507,13 @@ impl Planner {
     ) -> Result<Result<Recurrence, Rejection>, StorageFault> {
         let mut fault = None;
         let zones = self.zones.clone();
-        let found = self
-            .recurrences
-            .get_or_compile((id, status.generation), || match read_waiting_task(view, id) {
-                Ok(task) => compile_schedule(&task.spec, &*zones).map_err(Some),
-                Err(e) => {
-                    fault = Some(e);
-                    Err(None)
-                }
-            });
+        let found = self.recurrences.get_or_compile((id, status.generation), || match read_waiting_task(view, id) {
+            Ok(task) => compile_schedule(&task.spec, &*zones).map_err(Some),
+            Err(e) => {
+                fault = Some(e);
+                Err(None)
+            }
+        });
         match (found, fault) {
             (_, Some(fault)) => Err(fault),
             (Ok(recurrence), None) => Ok(Ok(recurrence)),
@@ -612,11 +560,7 @@ impl Planner {
         let next = compiled.and_then(|compiled| catch_panic(|| search(compiled)));
         let next = next.unwrap_or_else(|| retry_search_later(searched_until, now));
         round.gave_up += u64::from(matches!(next, NextRun::GaveUp { .. }));
-        round.others.push(Command::SearchedAgain {
-            task: id,
-            generation: status.generation,
-            next,
-        });
+        round.others.push(Command::SearchedAgain { task: id, generation: status.generation, next });
         Ok(())
     }
 }
@@ -637,10 +581,7 @@ fn read_waiting_task(view: &impl View, id: TaskId) -> Result<Task, StorageFault>
 
 /// Returns the result for a search that failed: try again later.
 pub(super) fn retry_search_later(searched_until: Timestamp, now: Timestamp) -> NextRun {
-    NextRun::GaveUp {
-        retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS),
-        searched_until,
-    }
+    NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
 }
 
 /// Returns the runs that a fire will create and that can be assigned in the same log entry. `apply` rejects wrong guesses.

@@ -36,30 +36,15 @@ fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
     // A run that is retried by an operator ends again, and gets another span.
     let seed = format!("{cluster} {} {}", run.id, run.tries_before.unwrap_or(0));
     match caller_trace(run, task) {
-        Some(parent) => SpanContexts {
-            own: parent.child(seed.as_bytes()),
-            parent: Some(parent),
-            cause: None,
-        },
-        None => SpanContexts {
-            own: TraceContext::new(seed.as_bytes(), true),
-            parent: None,
-            cause: task.trace,
-        },
+        Some(parent) => SpanContexts { own: parent.child(seed.as_bytes()), parent: Some(parent), cause: None },
+        None => SpanContexts { own: TraceContext::new(seed.as_bytes(), true), parent: None, cause: task.trace },
     }
 }
 
 /// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
 pub(super) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &Task) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
-        Some(
-            span_contexts(
-                &cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()),
-                run,
-                task,
-            )
-            .own,
-        )
+        Some(span_contexts(&cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()), run, task).own)
     } else {
         caller_trace(run, task)
     }
@@ -170,20 +155,14 @@ mod tests {
         let run = RunId::new(TaskId(1), 1);
         let spec = TaskSpec::new(schedule.clone(), EncodedAction::default());
         let submit = submit_command(spec, Policy::default(), NextRun::Never);
-        let trigger = Command::Trigger {
-            task: TaskRef::Id(run.task),
-            params: Vec::new(),
-        };
+        let trigger = Command::Trigger { task: TaskRef::Id(run.task), params: Vec::new() };
         let mut commands = vec![(submit, submitted)];
         if schedule == Schedule::Manual {
             commands.push((trigger, triggered));
         }
         commands.push((Command::Cancel { run }, None));
         for (index, (command, trace)) in (1..).zip(commands) {
-            let item = CommandWithOrigin {
-                trace,
-                ..CommandWithOrigin::from_leader(command)
-            };
+            let item = CommandWithOrigin { trace, ..CommandWithOrigin::from_leader(command) };
             let outcome = tables.apply(index, Timestamp::from_millis(5000), vec![item]);
             assert!(outcome.as_ref().unwrap()[0].reply.is_ok(), "{outcome:?}");
         }
@@ -196,23 +175,14 @@ mod tests {
         let [submitted, triggered] = [b"submit", b"runnow"].map(|seed| TraceContext::new(seed, true));
         for (schedule, of_task, of_run, parent, cause) in [
             (Schedule::Now, Some(submitted), None, Some(submitted), None),
-            (
-                Schedule::Manual,
-                Some(submitted),
-                Some(triggered),
-                Some(triggered),
-                None,
-            ),
+            (Schedule::Manual, Some(submitted), Some(triggered), Some(triggered), None),
             (Schedule::Manual, Some(submitted), None, None, Some(submitted)),
             (Schedule::Now, None, None, None, None),
         ] {
             let (run, task) = cancelled_run(schedule, of_task, of_run);
             let found = span_contexts("c", &run, &task);
             assert_eq!((found.parent, found.cause), (parent, cause));
-            assert_eq!(
-                Some(found.own.trace) == parent.map(|parent| parent.trace),
-                parent.is_some()
-            );
+            assert_eq!(Some(found.own.trace) == parent.map(|parent| parent.trace), parent.is_some());
             assert_eq!(found, span_contexts("c", &run, &task), "each leader finds the same");
             let [whole, wait] = build_spans("c", &run, &task).try_into().unwrap();
             assert_eq!((whole.context, wait.parent), (found.own, Some(found.own)));

@@ -27,12 +27,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         let Some(command) = plan_feature_level_upgrade(&meta, supported, shared.clock.now()) else {
             continue;
         };
-        tracing::info!(
-            level = meta.level,
-            supported,
-            term = term.number,
-            "changing the feature level"
-        );
+        tracing::info!(level = meta.level, supported, term = term.number, "changing the feature level");
         if let Err(e) = propose_one(&shared, command).await {
             tracing::info!(error = %e, term = term.number, "feature level not changed, retrying");
         }
@@ -46,12 +41,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
 pub(crate) fn highest_common_feature_level(shared: &SharedNodeState, term: &LeaderTerm) -> Result<u32, Vec<String>> {
     let (replicas, this) = (term.replicas(), shared.replica.node());
     let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
-    for member in shared
-        .replica
-        .members()
-        .into_iter()
-        .filter(|member| member.node != this)
-    {
+    for member in shared.replica.members().into_iter().filter(|member| member.node != this) {
         match replicas.get(&member.node.0) {
             Some(replica) if member.reachable == Some(true) => lowest = lowest.min(replica.supported_level),
             _ => silent.push(format!("{} ({})", member.name, member.node)),
@@ -66,10 +56,7 @@ fn plan_feature_level_upgrade(meta: &SchedulerMetadata, supported: u32, now: Tim
     // A new cluster has nothing that an older release would have to read.
     let is_new = meta.level == 0;
     if supported > meta.level && (is_new || is_due) {
-        return Some(Command::Upgrade {
-            level: supported,
-            now: true,
-        });
+        return Some(Command::Upgrade { level: supported, now: true });
     }
     let is_known = planned.is_some() || (meta.next_level.is_none() && supported <= meta.level);
     let level = supported.max(meta.level);
@@ -83,11 +70,7 @@ mod tests {
     #[test]
     fn feature_level_rises_a_day_after_all_members_support_it() {
         let day = Timestamp::from_millis(UPGRADE_AFTER_MS);
-        let meta = |level, next_level| SchedulerMetadata {
-            level,
-            next_level,
-            ..SchedulerMetadata::default()
-        };
+        let meta = |level, next_level| SchedulerMetadata { level, next_level, ..SchedulerMetadata::default() };
         let soon = Some((2, Timestamp::from_millis(1)));
         let since = Some((2, Timestamp::EPOCH));
         for (meta, supported, expected) in [

@@ -15,11 +15,7 @@ pub(super) enum TextFormat {
 impl TextFormat {
     /// Returns the form for the value of a header `accept`.
     pub(super) fn from_accept_header(accepted: &str) -> Self {
-        if accepted.contains("application/openmetrics-text") {
-            TextFormat::Open
-        } else {
-            TextFormat::Plain
-        }
+        if accepted.contains("application/openmetrics-text") { TextFormat::Open } else { TextFormat::Plain }
     }
 
     pub(super) fn content_type(self) -> &'static str {
@@ -80,10 +76,7 @@ mod tests {
             # HELP sched_tasks Tasks kept.\n# TYPE sched_tasks gauge\nsched_tasks 3\n\
             # HELP sched_log_sync_seconds Time.\n# TYPE sched_log_sync_seconds counter\n\
             # UNIT sched_log_sync_seconds seconds\nsched_log_sync_seconds_total 0.5\n# EOF\n";
-        assert_eq!(
-            TextFormat::from_accept_header("application/openmetrics-text;version=1.0.0").render(&page),
-            open
-        );
+        assert_eq!(TextFormat::from_accept_header("application/openmetrics-text;version=1.0.0").render(&page), open);
         let plain = "# HELP sched_node_info Identity.\n# TYPE sched_node_info gauge\nsched_node_info{node=\"a\\\"b\"} 1\n\
             # HELP sched_tasks Tasks kept.\n# TYPE sched_tasks gauge\nsched_tasks 3\n\
             # HELP sched_log_sync_seconds_total Time.\n# TYPE sched_log_sync_seconds_total counter\n\

@@ -37,27 +37,15 @@ fn start_first_run(tables: &mut OfflineTables<'_>, task: TaskId, session: Sessio
     };
     let token: AttemptToken = tokens[0].unwrap();
     // Only at-most-once runs need a grant.
-    let _ = tables.apply(Command::Grant {
-        run,
-        token,
-        session,
-        position: None,
-    });
+    let _ = tables.apply(Command::Grant { run, token, session, position: None });
 }
 
 /// Makes a backup of a cluster in which an at-most-once and an at-least-once run are under way. Returns the ids of their tasks.
 fn make_backup(folder: &Path, keys: StoredKeys) -> (PathBuf, [TaskId; 2]) {
     let data = DataDir::open(&folder.join("old")).unwrap();
     let group = data.open_raft_group(0).unwrap();
-    let mut tables = OfflineTables {
-        group: &group,
-        membership: Vec::new(),
-        last: LogPosition {
-            term: 1,
-            node: 0,
-            index: 0,
-        },
-    };
+    let mut tables =
+        OfflineTables { group: &group, membership: Vec::new(), last: LogPosition { term: 1, node: 0, index: 0 } };
     let tasks = ["at-most-once", "at-least-once"].map(|delivery| submit(&mut tables, delivery));
     let opened = tables.apply(session_open_command());
     let Reply::Session { id: session, .. } = opened.unwrap() else {
@@ -97,10 +85,7 @@ async fn restored_cluster_is_shut_down_with_interrupted_runs_lost_or_requeued() 
     let (file, [once, again]) = make_backup(folder.path(), StoredKeys::Plain(cluster_keys()));
     let new = folder.path().join("new");
     let restored = restore(&file, &new, None, false).await.unwrap();
-    assert!(
-        restored.has_key && restored.tasks == 2 && restored.lost == 1,
-        "{restored:?}"
-    );
+    assert!(restored.has_key && restored.tasks == 2 && restored.lost == 1, "{restored:?}");
 
     let data = DataDir::open(&new).unwrap();
     assert!(data.identity().cluster.is_some() && data.identity().node == restored.node);
@@ -129,14 +114,7 @@ async fn restore_never_reuses_earlier_attempt_tokens() {
         let new = folder.path().join(name);
         restore(&file, &new, None, false).await.unwrap();
         let data = DataDir::open(&new).unwrap();
-        let begin = data
-            .open_raft_group(0)
-            .unwrap()
-            .state
-            .applied_state()
-            .unwrap()
-            .last
-            .unwrap();
+        let begin = data.open_raft_group(0).unwrap().state.applied_state().unwrap().last.unwrap();
         assert!(begin.index > before, "{begin:?} after {before}");
         before = begin.index;
     }
@@ -162,9 +140,7 @@ async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
         assert!(matches!(error, RestoreError::File { .. }), "{error}");
         assert!(!new.exists(), "{error}");
     }
-    let missing = restore(&folder.path().join("none"), &new, None, false)
-        .await
-        .unwrap_err();
+    let missing = restore(&folder.path().join("none"), &new, None, false).await.unwrap_err();
     assert!(matches!(missing, RestoreError::File { .. }), "{missing}");
 }
 
@@ -205,10 +181,7 @@ fn backup_header_encoding_is_stable() {
         keys,
     };
     let hex = |head: &BackupHeader| {
-        codec::encode(Kind::Backup, head)
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect::<String>()
+        codec::encode(Kind::Backup, head).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
     let golden = "280305312e302e3001fd00a0b83046030000026162008b0ea491";
     assert_eq!(hex(&head(StoredKeys::None)), golden);
@@ -232,11 +205,7 @@ fn backup_header_encoding_is_stable() {
 fn fuzz_backup() {
     let folder = tempfile::tempdir().unwrap();
     let path = folder.path().join("backup");
-    let manifest = Manifest {
-        id: "1-1-ab".into(),
-        applied: AppliedState::default(),
-        files: Vec::new(),
-    };
+    let manifest = Manifest { id: "1-1-ab".into(), applied: AppliedState::default(), files: Vec::new() };
     let nothing = BackupHeader {
         release: String::new(),
         level: 0,

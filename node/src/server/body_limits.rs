@@ -58,10 +58,7 @@ struct PartialMessage {
 
 impl MemoryBudget {
     pub(super) fn new(bytes_max: usize) -> Arc<Self> {
-        Arc::new(Self {
-            bytes_max,
-            held: Mutex::default(),
-        })
+        Arc::new(Self { bytes_max, held: Mutex::default() })
     }
 
     fn begin_message(self: &Arc<Self>) -> PartialMessage {
@@ -70,11 +67,7 @@ impl MemoryBudget {
         held.begun += 1;
         let number = held.begun;
         held.messages.insert(number, (0, dropped.clone()));
-        PartialMessage {
-            memory: self.clone(),
-            number,
-            dropped,
-        }
+        PartialMessage { memory: self.clone(), number, dropped }
     }
 }
 
@@ -178,10 +171,7 @@ impl LimitedBody {
 
     /// Returns the body of a request that is not gRPC.
     pub(super) fn new_non_grpc(inner: Body, memory: Arc<MemoryBudget>) -> Self {
-        Self {
-            framing: None,
-            ..Self::new(inner, true, memory)
-        }
+        Self { framing: None, ..Self::new(inner, true, memory) }
     }
 
     /// Returns a flag that is set once the whole body was read.
@@ -284,10 +274,7 @@ mod tests {
             assert!(framing.is_between_messages(), "split at {split}");
         }
         let mut framing = Framing::default();
-        assert_eq!(
-            framing.consume(&[message(3, 3), message(100, 40)].concat()),
-            (true, PREFIX_BYTES + 40)
-        );
+        assert_eq!(framing.consume(&[message(3, 3), message(100, 40)].concat()), (true, PREFIX_BYTES + 40));
         assert_eq!(framing.missing, 60);
         assert_eq!(framing.consume(&[7; 61]), (true, 1), "the last byte begins another one");
     }
@@ -319,11 +306,7 @@ mod tests {
             tokio::time::sleep(100 * MESSAGE_TIMEOUT_MIN).await;
             let _ = tx.send(Ok(message(1, 1))).await;
         });
-        stream
-            .frame()
-            .await
-            .unwrap()
-            .expect("a stream may pause between messages");
+        stream.frame().await.unwrap().expect("a stream may pause between messages");
     }
 
     #[tokio::test(start_paused = true)]
@@ -334,9 +317,7 @@ mod tests {
         let mut half = LimitedBody::new_non_grpc(inner, memory.clone());
         let begun = Instant::now();
         // Its first bytes would announce a huge message of gRPC.
-        tx.send(Ok::<_, axum::Error>(Bytes::from_static(b"{\"name\": ")))
-            .await
-            .unwrap();
+        tx.send(Ok::<_, axum::Error>(Bytes::from_static(b"{\"name\": "))).await.unwrap();
         half.frame().await.unwrap().unwrap();
         assert_eq!(memory.held.lock().bytes, 9);
         assert!(error(&mut half).await.contains("in time"));

@@ -44,10 +44,7 @@ impl OpenConnections {
         let number = connection.number();
         let mut open = self.connections.lock();
         open.insert(number, (from, connection));
-        ConnectionRegistration {
-            open: self.clone(),
-            number,
-        }
+        ConnectionRegistration { open: self.clone(), number }
     }
 
     /// Closes an idle connection: the oldest one of the address with the most connections.
@@ -91,12 +88,7 @@ pub(super) struct Acceptor {
 impl Acceptor {
     pub(super) fn new(listener: Listener, shared: Arc<SharedNodeState>) -> Self {
         let permits = Arc::new(Semaphore::new(shared.config.connections_max as usize));
-        Self {
-            listener,
-            permits,
-            open: Arc::default(),
-            shared,
-        }
+        Self { listener, permits, open: Arc::default(), shared }
     }
 
     /// Returns accepted connections. While all are busy, new ones wait for a short time.
@@ -111,14 +103,8 @@ impl Acceptor {
         let (io, from) = self.listener.accept().await?;
         let permit = self.acquire_permit().await?;
         self.shared.counters.connections.add(1);
-        let first = FirstBytesTimer {
-            seen: 0,
-            timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)),
-        };
-        let (peer, address) = (
-            Peer::from_tls_stream(&io, self.shared.keys.fingerprint()),
-            from.ip().to_canonical(),
-        );
+        let first = FirstBytesTimer { seen: 0, timeout: Box::pin(tokio::time::sleep(FIRST_BYTES_TIMEOUT)) };
+        let (peer, address) = (Peer::from_tls_stream(&io, self.shared.keys.fingerprint()), from.ip().to_canonical());
         let connection = Connection::new(&self.shared, peer, address);
         Some(ClientStream {
             io,
@@ -259,11 +245,9 @@ mod tests {
 
     #[tokio::test]
     async fn ready_tasks_run_before_a_small_write_on_a_shared_connection() {
-        for (is_shared, bytes, expected) in [
-            (true, 100, true),
-            (true, UNCOALESCED_WRITE_BYTES_MIN, false),
-            (false, 100, false),
-        ] {
+        for (is_shared, bytes, expected) in
+            [(true, 100, true), (true, UNCOALESCED_WRITE_BYTES_MIN, false), (false, 100, false)]
+        {
             let other = tokio::spawn(std::future::ready(()));
             let mut gather = WriteCoalescer::default();
             poll_fn(|cx| gather.poll(cx, is_shared, bytes)).await;

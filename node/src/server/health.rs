@@ -80,10 +80,7 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
         None => {
             let refusals = shared.replica.members().into_iter().filter_map(|member| {
                 let why = member.refuses?;
-                Some(format!(
-                    "node {} at {} refuses this node: {why}\n",
-                    member.node, member.peer_address
-                ))
+                Some(format!("node {} at {} refuses this node: {why}\n", member.node, member.peer_address))
             });
             Err(format!("no leader is known\n{}", refusals.collect::<String>()))
         }

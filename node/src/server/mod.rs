@@ -61,29 +61,15 @@ impl ClientPort {
             LimitedBody::new_non_grpc(body, self.memory.clone())
         };
         let (version, is_read) = (parts.version, body.fully_read_flag());
-        let mut response = match (
-            self.names.rejection_response(&parts),
-            Service::from_path(parts.uri.path()),
-        ) {
+        let mut response = match (self.names.rejection_response(&parts), Service::from_path(parts.uri.path())) {
             (Some(refused), _) => refused.map(Body::new),
-            (None, Some(service)) => {
-                self.grpc
-                    .handle(service, Request::from_parts(parts, Body::new(body)))
-                    .await
-            }
-            (None, None) => self
-                .web
-                .clone()
-                .oneshot(Request::from_parts(parts, body))
-                .await?
-                .map(Body::new),
+            (None, Some(service)) => self.grpc.handle(service, Request::from_parts(parts, Body::new(body))).await,
+            (None, None) => self.web.clone().oneshot(Request::from_parts(parts, body)).await?.map(Body::new),
         };
         if version < Version::HTTP_2 && !is_read.load(Ordering::Acquire) {
             // The server closes such a connection, because the rest of the body is in the way of the next request. Without this header, the
             // client may send that request nevertheless, and it fails.
-            response
-                .headers_mut()
-                .insert(header::CONNECTION, HeaderValue::from_static("close"));
+            response.headers_mut().insert(header::CONNECTION, HeaderValue::from_static("close"));
         }
         Ok(response.map(|body| {
             Body::new(body.map_frame(move |frame| {

@@ -59,10 +59,7 @@ struct Ticket {
 #[tonic::async_trait]
 impl SignOn for SignOnService {
     fn providers(&self) -> Vec<String> {
-        state::providers(&self.api.replica.view())
-            .or_stop()
-            .into_keys()
-            .collect()
+        state::providers(&self.api.replica.view()).or_stop().into_keys().collect()
     }
 
     async fn begin(
@@ -73,18 +70,10 @@ impl SignOn for SignOnService {
         goal: SignOnGoal,
     ) -> Result<(String, String), Status> {
         let (_permit, provider) = self.admit(request, name)?;
-        let ticket = Ticket {
-            challenge: Challenge::new(redirect_url),
-            goal,
-            began_at: self.api.clock.now(),
-        };
+        let ticket = Ticket { challenge: Challenge::new(redirect_url), goal, began_at: self.api.clock.now() };
         let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
-        let url = discovery
-            .authorization_url(&provider, &ticket.challenge)
-            .map_err(refusal)?;
-        let sealed = self
-            .seal(name, &ticket)
-            .ok_or_else(|| status::internal_error("a ticket could not be sealed"))?;
+        let url = discovery.authorization_url(&provider, &ticket.challenge).map_err(refusal)?;
+        let sealed = self.seal(name, &ticket).ok_or_else(|| status::internal_error("a ticket could not be sealed"))?;
         Ok((url.into(), sealed))
     }
 
@@ -107,19 +96,10 @@ impl SignOn for SignOnService {
         // Only now: without the right state, any link could put its own text on the page.
         let code = code.map_err(|error| status::failure(FailureKind::Denied, error))?;
         let client_secret = self.client_secret(name)?;
-        let client = (
-            &provider,
-            client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok()),
-        );
+        let client = (&provider, client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok()));
         let discovery = oidc::discover(&provider.issuer).await.map_err(refusal)?;
-        let identity = discovery
-            .identify(client, &ticket.challenge, code, now)
-            .await
-            .map_err(refusal)?;
-        let matched: Claims = provider
-            .matching_rules(&identity.claims)
-            .flat_map(|rule| rule.claims.clone())
-            .collect();
+        let identity = discovery.identify(client, &ticket.challenge, code, now).await.map_err(refusal)?;
+        let matched: Claims = provider.matching_rules(&identity.claims).flat_map(|rule| rule.claims.clone()).collect();
         tracing::info!(provider = name, subject = ?identity.subject, ?matched, notes = ?identity.notes, "person identified");
         if matched.is_empty() {
             return Err(status::failure(FailureKind::Denied, describe_unmatched(identity)));
@@ -131,10 +111,7 @@ impl SignOn for SignOnService {
             generation: provider.generation,
             name: display_name(&identity),
             subject: identity.subject,
-            claims: matched
-                .into_iter()
-                .map(|(name, value)| Param::new(name, value))
-                .collect(),
+            claims: matched.into_iter().map(|(name, value)| Param::new(name, value)).collect(),
             secret_sha256: secret.hash().0.to_vec().into(),
             one_time: ticket.goal == SignOnGoal::CommandLine,
         };
@@ -151,25 +128,15 @@ impl SignOn for SignOnService {
 
 impl SignOnService {
     pub(super) fn new(api: Arc<ApiContext>, grpc: Arc<GrpcServices>) -> Self {
-        Self {
-            api,
-            grpc,
-            rates: Mutex::default(),
-            steps: Semaphore::new(STEPS_AT_ONCE_MAX),
-        }
+        Self { api, grpc, rates: Mutex::default(), steps: Semaphore::new(STEPS_AT_ONCE_MAX) }
     }
 
     /// Counts a step, and returns its provider.
     fn admit(&self, request: &Parts, name: &str) -> Result<(SemaphorePermit<'_>, Provider), Status> {
-        let address = request
-            .extensions
-            .get::<Arc<Connection>>()
-            .and_then(|connection| connection.address());
+        let address = request.extensions.get::<Arc<Connection>>().and_then(|connection| connection.address());
         let sender = address.map_or(0, |address| hash::stable_hash(address.to_string().as_bytes()));
         let counted =
-            self.rates
-                .lock()
-                .try_acquire(sender, STEPS_PER_SECOND_AND_ADDRESS_MAX, self.api.clock.since_boot());
+            self.rates.lock().try_acquire(sender, STEPS_PER_SECOND_AND_ADDRESS_MAX, self.api.clock.since_boot());
         let permit = counted.ok().and_then(|()| self.steps.try_acquire().ok());
         let permit = permit.ok_or_else(|| status::overloaded("too many people sign on at once", 1000))?;
         let provider = state::providers(&self.api.replica.view()).or_stop().remove(name);
@@ -185,11 +152,7 @@ impl SignOnService {
     fn open(&self, provider: &str, text: &str) -> Option<Ticket> {
         let bytes = BASE64URL_NOPAD.decode(text.as_bytes()).ok()?;
         let (salt, ciphertext) = bytes.split_first_chunk()?;
-        let sealed = EncryptedValue {
-            epoch: 0,
-            salt: *salt,
-            ciphertext: ciphertext.to_vec(),
-        };
+        let sealed = EncryptedValue { epoch: 0, salt: *salt, ciphertext: ciphertext.to_vec() };
         let json = secrets::decrypt(&self.api.keys.newest_cluster_key(), ticket_place(provider), &sealed)?;
         serde_json::from_slice(&json).ok()
     }
@@ -247,22 +210,13 @@ fn display_name(identity: &Identity) -> String {
         is_valid_name(text) && text.len() <= PERSON_NAME_BYTES_MAX && text.chars().all(is_safe_to_display)
     };
     let addresses = identity.claims.iter().filter(|(name, _)| name == "email");
-    let found = addresses
-        .map(|(_, address)| address)
-        .chain([&identity.subject])
-        .find(is_fit);
-    found
-        .cloned()
-        .unwrap_or_else(|| format!("{:016x}", hash::identity_hash(identity.subject.as_bytes())))
+    let found = addresses.map(|(_, address)| address).chain([&identity.subject]).find(is_fit);
+    found.cloned().unwrap_or_else(|| format!("{:016x}", hash::identity_hash(identity.subject.as_bytes())))
 }
 
 fn describe_unmatched(mut identity: Identity) -> String {
     identity.notes.dedup();
-    let claims: Vec<String> = identity
-        .claims
-        .iter()
-        .map(|(name, value)| format!("{name}={value}"))
-        .collect();
+    let claims: Vec<String> = identity.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let (claims, notes) = (shortened_to(&claims.join(", "), 2000), identity.notes.join(" "));
     format!("no rule lets you in. {notes} Show an admin the claims that arrived: {claims}")
 }

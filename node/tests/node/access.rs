@@ -47,9 +47,7 @@ impl Cluster {
             name: "ann".into(),
             secret_sha256: secret.hash().0.to_vec().into(),
             role: role.into(),
-            namespaces: Some(v1::AllowList {
-                names: vec!["shop".into()],
-            }),
+            namespaces: Some(v1::AllowList { names: vec!["shop".into()] }),
             lifetime_ms,
             ..v1::CreateTokenRequest::default()
         };
@@ -58,20 +56,14 @@ impl Cluster {
     }
 
     async fn revoke(&self, token: &Token) {
-        let request = v1::RevokeTokenRequest {
-            request: new_request_key(),
-            id: token.id,
-        };
+        let request = v1::RevokeTokenRequest { request: new_request_key(), id: token.id };
         self.one.call(request).await.unwrap();
     }
 
     /// Submits a task that waits to be triggered, and returns its id.
     async fn submit(&self, token: &Token, namespace: &str) -> Result<u64, Status> {
         let sample = v1::action::Kind::Sample(v1::SampleAction::default());
-        let task = v1::TaskSpec {
-            namespace: namespace.into(),
-            ..spec(manual(), sample)
-        };
+        let task = v1::TaskSpec { namespace: namespace.into(), ..spec(manual(), sample) };
         Ok(self.call_as(token, submit_request(task)).await?.id)
     }
 
@@ -83,18 +75,12 @@ impl Cluster {
 
     /// Makes a call without a message, and returns the status.
     async fn call(&self, path: &str, authorization: Option<&str>) -> Code {
-        let mut request = http::Request::post(path)
-            .header("content-type", "application/grpc")
-            .header("te", "trailers");
+        let mut request = http::Request::post(path).header("content-type", "application/grpc").header("te", "trailers");
         if let Some(authorization) = authorization {
             request = request.header("authorization", authorization);
         }
         let mut channel = self.channel.clone();
-        let response = channel
-            .ready()
-            .await
-            .unwrap()
-            .call(request.body(Body::empty()).unwrap());
+        let response = channel.ready().await.unwrap().call(request.body(Body::empty()).unwrap());
         let response = timeout(WAIT_TIMEOUT, response).await.unwrap().unwrap();
         Status::from_header_map(response.headers()).map_or(Code::Ok, |status| status.code())
     }
@@ -130,10 +116,8 @@ fn rpc_paths() -> BTreeSet<String> {
 #[tokio::test(flavor = "multi_thread")]
 async fn each_call_needs_a_valid_token() {
     let cluster = Cluster::start().await;
-    let (revoked, expired) = (
-        cluster.create_token("viewer", None).await,
-        cluster.create_token("viewer", Some(1)).await,
-    );
+    let (revoked, expired) =
+        (cluster.create_token("viewer", None).await, cluster.create_token("viewer", Some(1)).await);
     // The lifetime of the other one.
     tokio::time::sleep(Duration::from_millis(2)).await;
     cluster.revoke(&revoked).await;
@@ -157,10 +141,7 @@ async fn each_call_needs_a_valid_token() {
         }
         let code = cluster.call(path, Some(&bearer(&CLUSTER_KEY.admin_token()))).await;
         assert!(
-            !matches!(
-                code,
-                Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented
-            ),
+            !matches!(code, Code::Unauthenticated | Code::PermissionDenied | Code::Unimplemented),
             "{path}: {code:?}"
         );
     }
@@ -216,11 +197,7 @@ async fn open_calls_end_when_their_token_is_revoked() {
     messages.send(hello()).await.unwrap();
     let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
     let mut gateway = WorkerGatewayClient::new(cluster.channel.clone());
-    let mut worker = gateway
-        .connect(request_with_token(&img, inbound))
-        .await
-        .unwrap()
-        .into_inner();
+    let mut worker = gateway.connect(request_with_token(&img, inbound)).await.unwrap().into_inner();
     let welcome = timeout(WAIT_TIMEOUT, worker.message()).await.unwrap().unwrap().unwrap();
     assert!(welcome.welcome.is_some(), "{welcome:?}");
 
@@ -246,10 +223,7 @@ fn hello() -> FromWorker {
         queues: vec!["images".into()],
         ..Hello::default()
     };
-    FromWorker {
-        hello: Some(hello),
-        ..FromWorker::default()
-    }
+    FromWorker { hello: Some(hello), ..FromWorker::default() }
 }
 
 async fn last_message(worker: &mut tonic::Streaming<ToWorker>) -> ToWorker {

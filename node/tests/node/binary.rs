@@ -32,11 +32,7 @@ fn assert_refused(output: Output, code: i32, part: &str) {
 #[test]
 fn flags_override_the_environment_which_overrides_the_file() {
     let dir = tempfile::tempdir().unwrap();
-    std::fs::write(
-        dir.path().join("n.toml"),
-        "data_dir = 'file'\nslots = 1\nname = 'file'\nlabels = ['a=1']",
-    )
-    .unwrap();
+    std::fs::write(dir.path().join("n.toml"), "data_dir = 'file'\nslots = 1\nname = 'file'\nlabels = ['a=1']").unwrap();
     let output = schednode(dir.path())
         .args(["config", "--json", "--config", "n.toml", "--name", "flag"])
         .envs([
@@ -61,20 +57,12 @@ fn an_empty_variable_counts_as_unset() {
     let dir = tempfile::tempdir().unwrap();
     let shown = |variables: &[&str]| {
         let mut command = schednode(dir.path());
-        command
-            .args(["config", "--json"])
-            .envs(variables.iter().map(|name| (name, "")));
+        command.args(["config", "--json"]).envs(variables.iter().map(|name| (name, "")));
         let output = command.output().unwrap();
         assert!(output.status.success(), "{}", text(&output.stderr));
         output.stdout
     };
-    let empty = [
-        "SCHED_SLOTS",
-        "SCHED_LISTEN",
-        "SCHED_JOIN",
-        "SCHED_CONFIG",
-        "SCHED_LOG_FORMAT",
-    ];
+    let empty = ["SCHED_SLOTS", "SCHED_LISTEN", "SCHED_JOIN", "SCHED_CONFIG", "SCHED_LOG_FORMAT"];
     assert_eq!(shown(&empty), shown(&[]));
 }
 
@@ -84,18 +72,12 @@ fn a_stateful_set_needs_the_name_and_the_address_of_a_pod() {
     for (arguments, expected) in [
         ("--name s-1 --peer-advertise s-1.ns.svc:7500", ""),
         ("--name other-1 --peer-advertise other-1:7500", "needs the pod's name"),
-        (
-            "--name s-1 --peer-advertise 10.0.0.1:7500",
-            "begins with the pod's name",
-        ),
+        ("--name s-1 --peer-advertise 10.0.0.1:7500", "begins with the pod's name"),
         ("--name s-1 --peer-advertise s-1:7500 --join 127.0.0.1:1", "excludes"),
     ] {
         let output = run_schednode(dir.path(), &format!("config --stateful-set s {arguments}"));
         let said = text(&output.stderr);
-        assert!(
-            output.status.success() == expected.is_empty() && said.contains(expected),
-            "{arguments}: {said}"
-        );
+        assert!(output.status.success() == expected.is_empty() && said.contains(expected), "{arguments}: {said}");
     }
 }
 
@@ -104,10 +86,7 @@ fn the_printed_configuration_is_a_valid_settings_file() {
     let dir = tempfile::tempdir().unwrap();
     let first = run_schednode(dir.path(), "config --data-dir d");
     let printed = text(&first.stdout);
-    assert!(
-        printed.contains("# --data-dir, SCHED_DATA_DIR\ndata_dir = \"d\""),
-        "{printed}"
-    );
+    assert!(printed.contains("# --data-dir, SCHED_DATA_DIR\ndata_dir = \"d\""), "{printed}");
     std::fs::write(dir.path().join("n.toml"), &printed).unwrap();
     let again = run_schednode(dir.path(), "config --config n.toml");
     assert_eq!(text(&again.stdout), printed, "{}", text(&again.stderr));
@@ -119,18 +98,10 @@ fn invalid_settings_are_rejected_before_anything_is_opened() {
     std::fs::write(dir.path().join("bad.toml"), "data_dir = 'd'\nlisten_adress = 'x'").unwrap();
     let run = |args: &str| run_schednode(dir.path(), &format!("run {args}"));
     let shown = schednode(dir.path()).arg("config").output().unwrap();
-    assert!(
-        text(&shown.stdout).contains("\ndata_dir = \"\"\n"),
-        "{}",
-        text(&shown.stderr)
-    );
+    assert!(text(&shown.stdout).contains("\ndata_dir = \"\"\n"), "{}", text(&shown.stderr));
     assert_refused(run(""), 2, "data_dir is not set");
     assert_refused(run("--data-dir d --listen 0.0.0.0:0"), 2, "advertise is not set");
-    assert_refused(
-        run("--data-dir d --token secret"),
-        2,
-        "token = \"…\": this is not a token",
-    );
+    assert_refused(run("--data-dir d --token secret"), 2, "token = \"…\": this is not a token");
     assert_refused(run("--config bad.toml"), 2, "listen_adress");
     assert_refused(run("--config none.toml"), 2, "none.toml");
     assert_refused(run("--slots many"), 2, "many");
@@ -149,11 +120,7 @@ fn new_node_fails_without_cluster_setting_or_free_port() {
     };
     let alone = run("127.0.0.1:0");
     assert_eq!(alone.status.code(), Some(2));
-    assert!(
-        text(&alone.stderr).contains("--initial-cluster"),
-        "{}",
-        text(&alone.stderr)
-    );
+    assert!(text(&alone.stderr).contains("--initial-cluster"), "{}", text(&alone.stderr));
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let address = taken.local_addr().unwrap().to_string();
     let output = run(&address);
@@ -193,9 +160,7 @@ fn nodes_of_a_user_on_one_machine_share_a_key() {
         let path = sched_trust::paths::cluster_key_path(&dir.path().join(data));
         found.push(sched_trust::ClusterKey::read(&path).unwrap().unwrap().fingerprint());
     }
-    let own = sched_trust::ClusterKey::read(&home.join("sched/cluster.key"))
-        .unwrap()
-        .unwrap();
+    let own = sched_trust::ClusterKey::read(&home.join("sched/cluster.key")).unwrap().unwrap();
     assert_eq!(found, [own.fingerprint(); 2]);
 }
 
@@ -221,10 +186,7 @@ fn dev_prints_its_advice_without_a_log() {
     let advice = lines.find(|line| line.contains("dashboard") || line.starts_with("Ctrl-C"));
     node.kill().unwrap();
     let log = text(&node.wait_with_output().unwrap().stderr);
-    assert!(
-        advice.is_some_and(|line| line.contains(" ui ")) && !log.contains("INFO"),
-        "{log}"
-    );
+    assert!(advice.is_some_and(|line| line.contains(" ui ")) && !log.contains("INFO"), "{log}");
 }
 
 fn free_address() -> SocketAddr {

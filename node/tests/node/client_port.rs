@@ -17,10 +17,7 @@ async fn post(address: &str, path: &str, headers: &[(&str, &str)]) -> u16 {
     request.push_str("\r\n\0\0\0\0\0");
     stream.write_all(request.as_bytes()).await.unwrap();
     let mut answer = String::new();
-    timeout(WAIT_TIMEOUT, stream.read_to_string(&mut answer))
-        .await
-        .unwrap()
-        .unwrap();
+    timeout(WAIT_TIMEOUT, stream.read_to_string(&mut answer)).await.unwrap().unwrap();
     answer.split(' ').nth(1).unwrap().parse().unwrap()
 }
 
@@ -51,26 +48,11 @@ async fn pages_of_other_sites_cannot_submit_tasks() {
         }
     }
     // The same over HTTP/2.
-    let foreign = endpoint(&address)
-        .origin("https://example.org:7400".parse().unwrap())
-        .connect()
-        .await
-        .unwrap();
-    let request = v1::SubmitRequest {
-        request: new_request_key(),
-        ..v1::SubmitRequest::default()
-    };
-    let refused = v1::scheduler_client::SchedulerClient::new(foreign)
-        .submit(request)
-        .await
-        .unwrap_err();
+    let foreign = endpoint(&address).origin("https://example.org:7400".parse().unwrap()).connect().await.unwrap();
+    let request = v1::SubmitRequest { request: new_request_key(), ..v1::SubmitRequest::default() };
+    let refused = v1::scheduler_client::SchedulerClient::new(foreign).submit(request).await.unwrap_err();
     assert_eq!(refused.code(), Code::PermissionDenied);
-    assert!(
-        refused
-            .message()
-            .contains("\"example.org:7400\" is not a name of this node"),
-        "{refused}"
-    );
+    assert!(refused.message().contains("\"example.org:7400\" is not a name of this node"), "{refused}");
     assert_eq!(one.list_tasks().await, []);
     one.node.stop().await;
 }
@@ -112,13 +94,6 @@ async fn the_data_folder_is_private_to_its_owner() {
     let data = one.node.config().data_dir.clone();
     let mode = |path: &std::path::Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
     // Commands of root's worker pass through it to their work folders.
-    assert_eq!(
-        mode(&data),
-        if rustix::process::geteuid().is_root() {
-            0o711
-        } else {
-            0o700
-        }
-    );
+    assert_eq!(mode(&data), if rustix::process::geteuid().is_root() { 0o711 } else { 0o700 });
     one.node.stop().await;
 }

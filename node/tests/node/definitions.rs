@@ -33,10 +33,7 @@ fn policy_default<'a>(task: &'a v1::Task, name: &str) -> Option<&'a str> {
 async fn defaults_are_resolved_when_a_task_is_accepted() {
     let mut one = TestNode::start().await;
     let before = one.submit(shell(manual(), "true")).await.unwrap().id;
-    let reply = one
-        .set_config(&[("tries", "3"), ("priority", "7"), ("time_limit", "1h")], &[])
-        .await
-        .unwrap();
+    let reply = one.set_config(&[("tries", "3"), ("priority", "7"), ("time_limit", "1h")], &[]).await.unwrap();
     let read = one.call(v1::GetConfigRequest {}).await.unwrap();
     assert_eq!(read, reply, "acknowledged settings are read back");
     let after = one.submit(shell(manual(), "true")).await.unwrap().id;
@@ -50,14 +47,8 @@ async fn defaults_are_resolved_when_a_task_is_accepted() {
         [Some("1"), Some("3"), Some("3")],
         "existing tasks are unchanged"
     );
-    assert_eq!(
-        ["priority", "time_limit"].map(|name| policy_default(&after, name)),
-        [Some("7"), Some("1h")]
-    );
-    assert_eq!(
-        ["priority", "time_limit"].map(|name| policy_default(&own, name)),
-        [None; 2]
-    );
+    assert_eq!(["priority", "time_limit"].map(|name| policy_default(&after, name)), [Some("7"), Some("1h")]);
+    assert_eq!(["priority", "time_limit"].map(|name| policy_default(&own, name)), [None; 2]);
     let stated = own.spec.unwrap().policy;
     assert!(stated.contains(&v1::Param::new("time_limit", "none")), "{stated:?}");
     for (pairs, unset, part) in [
@@ -78,9 +69,7 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
     let mut one = TestNode::start().await;
     one.set_config(&[("tries", "2")], &[]).await.unwrap();
     let id = one.submit(shell(manual(), "exit 1")).await.unwrap().id;
-    one.set_config(&[("tries", "9"), ("retry_delay", "1ms")], &[])
-        .await
-        .unwrap();
+    one.set_config(&[("tries", "9"), ("retry_delay", "1ms")], &[]).await.unwrap();
     let update = |generation: u64, script: &str| {
         let mut spec = shell(manual(), script);
         spec.name = Some("mine".to_owned());
@@ -98,20 +87,8 @@ async fn an_update_requires_the_current_generation_and_keeps_unset_policies() {
     for (request, code) in [
         (update(1, "exit 0"), Code::Aborted),
         (update(0, "exit 0"), Code::InvalidArgument),
-        (
-            v1::UpdateRequest {
-                task: task_ref(77),
-                ..update(1, "")
-            },
-            Code::NotFound,
-        ),
-        (
-            v1::UpdateRequest {
-                spec: None,
-                ..update(2, "")
-            },
-            Code::InvalidArgument,
-        ),
+        (v1::UpdateRequest { task: task_ref(77), ..update(1, "") }, Code::NotFound),
+        (v1::UpdateRequest { spec: None, ..update(2, "") }, Code::InvalidArgument),
     ] {
         assert_eq!(one.client.update(request).await.unwrap_err().code(), code);
     }
@@ -155,10 +132,7 @@ async fn history_is_deleted_by_age_and_outcome() {
     assert_eq!(one.client.delete_history(older).await.unwrap().into_inner().runs, 1);
     let refused = one.call(delete(None, v1::RunState::Lost)).await.unwrap_err();
     assert_eq!(refused.code(), Code::InvalidArgument);
-    let request = v1::ListRunsRequest {
-        task: task_ref(id),
-        ..v1::ListRunsRequest::default()
-    };
+    let request = v1::ListRunsRequest { task: task_ref(id), ..v1::ListRunsRequest::default() };
     let runs = one.client.list_runs(request).await.unwrap().into_inner().runs;
     assert_eq!(runs.iter().map(|run| run.id.unwrap().number).collect::<Vec<_>>(), [4]);
     assert_eq!(one.task(id).await.finished, 2, "counters are not reduced");
@@ -179,10 +153,7 @@ async fn the_number_of_ended_tasks_is_limited() {
         let tasks = one.list_tasks().await;
         assert!(tasks.len() >= 3, "{} tasks are left", tasks.len());
         if tasks.len() == 3 {
-            assert!(
-                tasks.iter().map(|task| task.id).eq(last - 2..=last),
-                "the oldest are deleted first"
-            );
+            assert!(tasks.iter().map(|task| task.id).eq(last - 2..=last), "the oldest are deleted first");
             break;
         }
         assert!(Instant::now() < until, "{} tasks are left", tasks.len());
@@ -235,18 +206,10 @@ async fn next_run_of_a_paused_task_is_after_its_pause() {
             note: String::new(),
         };
         let told = next(one.client.pause(pause).await.unwrap().into_inner().next_run);
-        let [listed] = &one.list_tasks().await[..] else {
-            panic!("one task")
-        };
-        assert_eq!(
-            (told, told),
-            (next(one.task(task).await.next_run), next(listed.next_run))
-        );
+        let [listed] = &one.list_tasks().await[..] else { panic!("one task") };
+        assert_eq!((told, told), (next(one.task(task).await.next_run), next(listed.next_run)));
         assert_eq!(told.is_some(), until.is_some());
-        assert!(
-            told.is_none_or(|at| (tomorrow..tomorrow + 60_000).contains(&at)),
-            "{told:?}"
-        );
+        assert!(told.is_none_or(|at| (tomorrow..tomorrow + 60_000).contains(&at)), "{told:?}");
     }
     one.node.stop().await;
 }

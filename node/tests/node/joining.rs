@@ -34,10 +34,7 @@ async fn single_use_join_token_admits_only_one_node() {
         settings.token = Some(token.to_text().to_string().into());
     };
     let [first, second] = [(); 2].map(|()| tempfile::tempdir().unwrap());
-    let (node, _) = timeout(WAIT_TIMEOUT, try_start_in(&first, joining))
-        .await
-        .unwrap()
-        .unwrap();
+    let (node, _) = timeout(WAIT_TIMEOUT, try_start_in(&first, joining)).await.unwrap().unwrap();
     timeout(WAIT_TIMEOUT, node.wait_until_ready()).await.unwrap();
     let stored = ClusterKey::read(&paths::cluster_key_path(&node.config().data_dir)).unwrap();
     assert_eq!(stored.unwrap().fingerprint(), CLUSTER_KEY.fingerprint());

@@ -119,9 +119,8 @@ async fn mails_are_sent_for_a_failure_and_for_every_end() {
     .await;
     let mut task = shell(now(), "echo disk full; exit 3");
     task.name = Some("books".into());
-    task.policy = ["mailto:ann", "end=mailto:bob"]
-        .map(|to| v1::Param::new("notify", format!("{to}@example.org")))
-        .into();
+    task.policy =
+        ["mailto:ann", "end=mailto:bob"].map(|to| v1::Param::new("notify", format!("{to}@example.org"))).into();
     let id = one.submit(task).await.unwrap().id;
     let mut mails = Vec::new();
     for _ in 0..2 {
@@ -138,15 +137,8 @@ async fn mails_are_sent_for_a_failure_and_for_every_end() {
         ] {
             assert!(mail.contains(&line), "{line:?} is not among {mail:#?}");
         }
-        for part in [
-            "Subject: books failed at ",
-            "Message-ID: <notify-",
-            &format!("/ui/runs/{id}:1"),
-        ] {
-            assert!(
-                mail.iter().any(|line| line.contains(part)),
-                "{part:?} is not in {mail:#?}"
-            );
+        for part in ["Subject: books failed at ", "Message-ID: <notify-", &format!("/ui/runs/{id}:1")] {
+            assert!(mail.iter().any(|line| line.contains(part)), "{part:?} is not in {mail:#?}");
         }
     }
     one.node.stop().await;

@@ -40,8 +40,7 @@ async fn read_and_acknowledge(stream: &mut TcpStream) -> ReceivedRequest {
         let head = String::from_utf8(bytes[..end].to_vec()).unwrap();
         let length = head.lines().find_map(|line| {
             let (name, value) = line.split_once(": ")?;
-            name.eq_ignore_ascii_case("content-length")
-                .then(|| value.parse::<usize>().unwrap())
+            name.eq_ignore_ascii_case("content-length").then(|| value.parse::<usize>().unwrap())
         });
         if bytes.len() == end + 4 + length.unwrap_or(0) {
             let answer = b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\nConnection: close\r\n\r\n";

@@ -62,13 +62,7 @@ impl TestNode {
         let dir = tempfile::tempdir().unwrap();
         let (node, address) = start_in(&dir, more).await;
         let channel = admin_channel(&address).await;
-        Self {
-            node,
-            client: SchedulerClient::new(channel.clone()),
-            address,
-            channel,
-            _dir: dir,
-        }
+        Self { node, client: SchedulerClient::new(channel.clone()), address, channel, _dir: dir }
     }
 
     /// Makes a call as the admin. Adds a new request key if the call takes one and has none.
@@ -95,10 +89,7 @@ impl TestNode {
         let subject = Some(wait_request::Subject::Run(v1::RunId { task, number }));
         let until = Instant::now() + WAIT_TIMEOUT;
         loop {
-            let request = v1::WaitRequest {
-                subject: subject.clone(),
-                timeout_ms: 5_000,
-            };
+            let request = v1::WaitRequest { subject: subject.clone(), timeout_ms: 5_000 };
             match self.client.wait(request).await {
                 Ok(reply) if reply.get_ref().ended => return reply.into_inner().run.unwrap(),
                 Ok(_) => {}
@@ -137,15 +128,10 @@ pub(crate) async fn connect_tls(address: &str) -> TlsStream<TcpStream> {
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()));
     let config = config.with_safe_default_protocol_versions().unwrap().dangerous();
     let trusted = TrustAnchor::Cluster(CLUSTER_KEY.fingerprint());
-    let config = config
-        .with_custom_certificate_verifier(Arc::new(trusted))
-        .with_no_client_auth();
+    let config = config.with_custom_certificate_verifier(Arc::new(trusted)).with_no_client_auth();
     let stream = TcpStream::connect(address).await.unwrap();
     let name = ServerName::try_from(CLUSTER_TLS_SERVER_NAME).unwrap();
-    TlsConnector::from(Arc::new(config))
-        .connect(name, stream)
-        .await
-        .unwrap()
+    TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap()
 }
 
 /// Waits until the node closes a connection, with or without an error.
@@ -190,43 +176,24 @@ pub(crate) async fn try_start_in(
 
 pub(crate) fn new_request_key() -> Option<v1::RequestKey> {
     let key = format!("{:032x}", rand::random::<u128>());
-    let caller = v1::CallerKey {
-        namespace: String::new(),
-        key,
-    };
-    Some(v1::RequestKey {
-        key: Some(v1::request_key::Key::Caller(caller)),
-    })
+    let caller = v1::CallerKey { namespace: String::new(), key };
+    Some(v1::RequestKey { key: Some(v1::request_key::Key::Caller(caller)) })
 }
 
 pub(crate) fn task_ref(id: u64) -> Option<v1::TaskRef> {
-    Some(v1::TaskRef {
-        by: Some(v1::task_ref::By::Id(id)),
-    })
+    Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(id)) })
 }
 
 pub(crate) fn submit_request(spec: v1::TaskSpec) -> v1::SubmitRequest {
-    v1::SubmitRequest {
-        request: new_request_key(),
-        task: Some(spec),
-        late_ok: false,
-        document: None,
-    }
+    v1::SubmitRequest { request: new_request_key(), task: Some(spec), late_ok: false, document: None }
 }
 
 pub(crate) fn wait_task_request(task: u64) -> v1::WaitRequest {
-    v1::WaitRequest {
-        subject: task_ref(task).map(wait_request::Subject::Task),
-        timeout_ms: 30_000,
-    }
+    v1::WaitRequest { subject: task_ref(task).map(wait_request::Subject::Task), timeout_ms: 30_000 }
 }
 
 pub(crate) fn trigger_request(task: u64, params: Vec<v1::Param>) -> v1::TriggerRequest {
-    v1::TriggerRequest {
-        request: new_request_key(),
-        task: task_ref(task),
-        params,
-    }
+    v1::TriggerRequest { request: new_request_key(), task: task_ref(task), params }
 }
 
 pub(crate) fn spec(form: Form, kind: v1::action::Kind) -> v1::TaskSpec {
@@ -238,10 +205,7 @@ pub(crate) fn spec(form: Form, kind: v1::action::Kind) -> v1::TaskSpec {
 }
 
 fn sample(form: Form) -> v1::TaskSpec {
-    let sample = v1::SampleAction {
-        succeed: true,
-        ..v1::SampleAction::default()
-    };
+    let sample = v1::SampleAction { succeed: true, ..v1::SampleAction::default() };
     spec(form, v1::action::Kind::Sample(sample))
 }
 
@@ -254,10 +218,7 @@ pub(crate) fn now() -> Form {
 }
 
 pub(crate) fn every(every_ms: u64) -> Form {
-    Form::Every(v1::EverySchedule {
-        every_ms,
-        anchor_unix_ms: None,
-    })
+    Form::Every(v1::EverySchedule { every_ms, anchor_unix_ms: None })
 }
 
 fn after_delay(delay_ms: u64) -> Form {
@@ -266,13 +227,7 @@ fn after_delay(delay_ms: u64) -> Form {
 
 pub(crate) fn shell(form: Form, script: &str) -> v1::TaskSpec {
     let argv = vec!["/bin/sh".into(), "-c".into(), script.into()];
-    spec(
-        form,
-        v1::action::Kind::Command(v1::CommandAction {
-            argv,
-            ..v1::CommandAction::default()
-        }),
-    )
+    spec(form, v1::action::Kind::Command(v1::CommandAction { argv, ..v1::CommandAction::default() }))
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -289,18 +244,12 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
     let items = (0..20).map(|_| submit_request(sample(now())));
     let many = v1::SubmitManyRequest { items: items.collect() };
     for result in one.client.submit_many(many).await.unwrap().into_inner().results {
-        let Some(v1::submit_result::Result::Accepted(accepted)) = result.result else {
-            panic!("{result:?}")
-        };
+        let Some(v1::submit_result::Result::Accepted(accepted)) = result.result else { panic!("{result:?}") };
         one.wait_task(accepted.id).await;
     }
     let (mut cursor, mut seen) = (String::new(), Vec::new());
     loop {
-        let request = v1::ListRunsRequest {
-            limit: 7,
-            cursor,
-            ..v1::ListRunsRequest::default()
-        };
+        let request = v1::ListRunsRequest { limit: 7, cursor, ..v1::ListRunsRequest::default() };
         let page = one.client.list_runs(request).await.unwrap().into_inner();
         assert!(page.runs.len() <= 7);
         seen.extend(page.runs.iter().map(|run| run.id.unwrap().task));
@@ -312,10 +261,7 @@ async fn a_task_runs_when_due_and_is_listed_afterwards() {
     seen.sort_unstable();
     assert_eq!(seen, (1..=21).collect::<Vec<_>>(), "every run is on exactly one page");
     let status = one.client.status(v1::StatusRequest {}).await.unwrap().into_inner();
-    assert!(
-        status.confirmed && status.workers == 1 && status.slots == 8 && status.finished == 21,
-        "{status:?}"
-    );
+    assert!(status.confirmed && status.workers == 1 && status.slots == 8 && status.finished == 21, "{status:?}");
     let check = one.call(v1::CheckRequest::default()).await.unwrap();
     let broken: Vec<_> = check.findings.iter().filter(|finding| finding.area != "disk").collect();
     assert!(broken.is_empty() && check.complete, "{check:?}");
@@ -327,15 +273,8 @@ async fn output_is_read_and_followed_while_a_command_runs() {
     let mut one = TestNode::start().await;
     let script = "echo begin; while [ ! -e go ]; do sleep 0.05; done; echo end; rm go; exit 3";
     let task = one.submit(shell(now(), script)).await.unwrap();
-    let run = Some(v1::RunId {
-        task: task.id,
-        number: 1,
-    });
-    let request = v1::LogsRequest {
-        run,
-        follow: true,
-        ..v1::LogsRequest::default()
-    };
+    let run = Some(v1::RunId { task: task.id, number: 1 });
+    let request = v1::LogsRequest { run, follow: true, ..v1::LogsRequest::default() };
     let mut logs = one.client.logs(request).await.unwrap().into_inner();
     let mut text = Vec::new();
     while !text.ends_with(b"begin\n") {
@@ -349,11 +288,7 @@ async fn output_is_read_and_followed_while_a_command_runs() {
     assert_eq!(text, b"begin\nend\n");
     let ended = one.wait_run(task.id, 1).await;
     assert_eq!((ended.state(), ended.exit_code), (v1::RunState::Failed, Some(3)));
-    let request = v1::LogsRequest {
-        run,
-        tail: Some(4),
-        ..v1::LogsRequest::default()
-    };
+    let request = v1::LogsRequest { run, tail: Some(4), ..v1::LogsRequest::default() };
     let mut logs = one.client.logs(request).await.unwrap().into_inner();
     let chunk = logs.message().await.unwrap().unwrap();
     assert_eq!(chunk.data, b"end\n".as_slice());
@@ -374,22 +309,13 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
     one.client.r#move(request.clone()).await.unwrap();
     one.wait_task(far.id).await;
     let again = one.client.r#move(request).await.unwrap().into_inner();
-    assert_eq!(
-        again.state(),
-        v1::TaskState::Queued,
-        "a repeated call gets the first reply"
-    );
+    assert_eq!(again.state(), v1::TaskState::Queued, "a repeated call gets the first reply");
 
     // An alarm keeps its distance to a moved event.
     let (event, before_ms) = (4_000_000_000_000, 900_000);
-    let form = Form::Before(v1::BeforeSchedule {
-        event_unix_ms: event,
-        before_ms,
-    });
+    let form = Form::Before(v1::BeforeSchedule { event_unix_ms: event, before_ms });
     let alarm = one.submit(sample(form)).await.unwrap();
-    let due = |at: i64| v1::NextRun {
-        next: Some(v1::next_run::Next::AtUnixMs(at - 900_000)),
-    };
+    let due = |at: i64| v1::NextRun { next: Some(v1::next_run::Next::AtUnixMs(at - 900_000)) };
     assert_eq!(alarm.next_run, Some(due(event)));
     let request = move_request(alarm.id, Start::AtUnixMs(event + 60_000));
     let moved = one.client.r#move(request).await.unwrap().into_inner();
@@ -397,25 +323,14 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
 
     let every = one.submit(sample(every(100))).await.unwrap().id;
     one.wait_run(every, 3).await;
-    let pause = v1::PauseRequest {
-        request: new_request_key(),
-        task: task_ref(every),
-        ..v1::PauseRequest::default()
-    };
+    let pause = v1::PauseRequest { request: new_request_key(), task: task_ref(every), ..v1::PauseRequest::default() };
     one.client.pause(pause).await.unwrap();
     let task = one.task(every).await;
     assert!(task.pause.is_some());
-    let resume = v1::ResumeRequest {
-        request: new_request_key(),
-        task: task_ref(every),
-    };
+    let resume = v1::ResumeRequest { request: new_request_key(), task: task_ref(every) };
     one.call(resume).await.unwrap();
     one.wait_run(every, task.runs_created + 2).await;
-    let dequeue = v1::DequeueRequest {
-        request: new_request_key(),
-        task: task_ref(every),
-        kill: true,
-    };
+    let dequeue = v1::DequeueRequest { request: new_request_key(), task: task_ref(every), kill: true };
     one.call(dequeue).await.unwrap();
 
     let manual = one.submit(shell(manual(), "sleep 600")).await.unwrap().id;
@@ -429,10 +344,7 @@ async fn tasks_are_moved_paused_triggered_and_cancelled() {
 async fn operations_stay_in_the_spool_during_a_shutdown() {
     let one = TestNode::start().await;
     let before = one.submit(sample(after_delay(1500))).await.unwrap();
-    let shutdown = v1::ShutdownRequest {
-        request: new_request_key(),
-        message: "service".into(),
-    };
+    let shutdown = v1::ShutdownRequest { request: new_request_key(), message: "service".into() };
     one.call(shutdown).await.unwrap();
     let spooled = one.submit(sample(now())).await.unwrap();
     assert_eq!(spooled.state(), v1::TaskState::Spooled);
@@ -450,22 +362,10 @@ async fn operations_stay_in_the_spool_during_a_shutdown() {
 #[tokio::test(flavor = "multi_thread")]
 async fn invalid_tasks_are_rejected_with_the_field_name() {
     let mut one = TestNode::start().await;
-    let cron = |expr: &str| {
-        Form::Cron(v1::CronSchedule {
-            expr: expr.into(),
-            ..v1::CronSchedule::default()
-        })
-    };
-    let named = |name: String| v1::TaskSpec {
-        name: Some(name),
-        ..sample(after_delay(60_000))
-    };
+    let cron = |expr: &str| Form::Cron(v1::CronSchedule { expr: expr.into(), ..v1::CronSchedule::default() });
+    let named = |name: String| v1::TaskSpec { name: Some(name), ..sample(after_delay(60_000)) };
     let payload = vec![0; 64 * 1024 + 1].into();
-    let big = v1::SampleAction {
-        succeed: true,
-        duration_ms: 0,
-        payload,
-    };
+    let big = v1::SampleAction { succeed: true, duration_ms: 0, payload };
     let cases = [
         (sample(cron("61 * * * *")), "schedule"),
         (sample(cron("0 0 30 2 *")), "schedule"),
@@ -473,30 +373,17 @@ async fn invalid_tasks_are_rejected_with_the_field_name() {
         (named("n".repeat(257)), "name"),
         (named("42".into()), "name"),
         (spec(after_delay(1), v1::action::Kind::Sample(big)), "action"),
-        (
-            v1::TaskSpec {
-                action: None,
-                ..sample(after_delay(1))
-            },
-            "action",
-        ),
+        (v1::TaskSpec { action: None, ..sample(after_delay(1)) }, "action"),
     ];
     for (spec, field) in cases {
         let e = one.submit(spec).await.unwrap_err();
         let failure = sched_proto::convert::failure_from_status(&e).unwrap();
-        assert_eq!(
-            (e.code(), failure.field.as_str()),
-            (Code::InvalidArgument, field),
-            "{e}"
-        );
+        assert_eq!((e.code(), failure.field.as_str()), (Code::InvalidArgument, field), "{e}");
     }
     let e = one.call(v1::GetTaskRequest { task: task_ref(99) }).await.unwrap_err();
     assert_eq!(e.code(), Code::NotFound);
     one.submit(named("taken".into())).await.unwrap();
-    assert_eq!(
-        one.submit(named("taken".into())).await.unwrap_err().code(),
-        Code::AlreadyExists
-    );
+    assert_eq!(one.submit(named("taken".into())).await.unwrap_err().code(), Code::AlreadyExists);
     let status = one.client.status(v1::StatusRequest {}).await.unwrap();
     assert_eq!(status.metadata().get("sched-leader").unwrap(), one.address.as_str());
     assert_eq!(one.list_tasks().await.len(), 1);

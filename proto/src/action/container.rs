@@ -31,10 +31,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
             && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:".contains(&b))
     };
     if let Some(user) = action.user.as_ref().filter(|user| !is_plain(user)) {
-        let problem = format!(
-            "{:?} is not a user; expected for example 1000:1000",
-            truncate_for_message(user)
-        );
+        let problem = format!("{:?} is not a user; expected for example 1000:1000", truncate_for_message(user));
         return Err(Rejection::invalid("action.user", problem));
     }
     // `container:NAME` would join the network of any other container.
@@ -63,9 +60,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
 pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Rejection> {
     let is_name = (1..=limits::NAME_BYTES_MAX).contains(&name.len())
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name
-            .bytes()
-            .all(|b| b.is_ascii_alphanumeric() || b"._-/:@".contains(&b))
+        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-/:@".contains(&b))
         && !name.contains("..")
         && !name.ends_with(['/', ':', '@']);
     if is_name {
@@ -123,21 +118,14 @@ mod tests {
     use super::*;
 
     fn container(edit: impl Fn(&mut ContainerAction)) -> Action {
-        let mut action = ContainerAction {
-            image: "alpine".to_owned(),
-            ..ContainerAction::default()
-        };
+        let mut action = ContainerAction { image: "alpine".to_owned(), ..ContainerAction::default() };
         edit(&mut action);
         Action::Container(action)
     }
 
     fn with_volume(source: &str, target: &str) -> Action {
         container(|container| {
-            container.volumes.push(Volume {
-                source: source.to_owned(),
-                target: target.to_owned(),
-                read_only: false,
-            });
+            container.volumes.push(Volume { source: source.to_owned(), target: target.to_owned(), read_only: false });
         })
     }
 
@@ -146,10 +134,7 @@ mod tests {
         let network = |name: &'static str| container(move |container| container.network = Some(name.to_owned()));
         for (action, field) in [
             (container(|_| {}), ""),
-            (
-                container(|c| c.image = "ghcr.io:443/a/b_c:1.4@sha256:0a".to_owned()),
-                "",
-            ),
+            (container(|c| c.image = "ghcr.io:443/a/b_c:1.4@sha256:0a".to_owned()), ""),
             (container(|c| c.image = String::new()), "action.image"),
             (container(|c| c.image = "a b".to_owned()), "action.image"),
             (container(|c| c.image = "a/../b".to_owned()), "action.image"),
@@ -165,22 +150,10 @@ mod tests {
             (with_volume("/srv:ro", "/srv"), "action.volume"),
             (with_volume("../srv", "/srv"), "action.volume"),
             (with_volume("/srv", "/"), "action.volume"),
-            (
-                container(|c| c.limits.get_or_insert_default().memory_bytes = Some(1024)),
-                "action.limit_memory",
-            ),
-            (
-                container(|c| c.limits.get_or_insert_default().millicpus = Some(1)),
-                "action.cpus",
-            ),
-            (
-                container(|c| drop(c.env.insert("SCHED_RUN".to_owned(), String::new()))),
-                "action.env",
-            ),
-            (
-                container(|c| drop(c.secret_env.insert("A".to_owned(), SecretRef::default()))),
-                "action.secret_env",
-            ),
+            (container(|c| c.limits.get_or_insert_default().memory_bytes = Some(1024)), "action.limit_memory"),
+            (container(|c| c.limits.get_or_insert_default().millicpus = Some(1)), "action.cpus"),
+            (container(|c| drop(c.env.insert("SCHED_RUN".to_owned(), String::new()))), "action.env"),
+            (container(|c| drop(c.secret_env.insert("A".to_owned(), SecretRef::default()))), "action.secret_env"),
         ] {
             match action.clone().check_and_encode() {
                 Ok(_) => assert_eq!(field, "", "{action:?}"),

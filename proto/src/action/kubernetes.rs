@@ -20,9 +20,7 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
     };
     let mut parts = job.as_object().into_iter().flat_map(|job| job.keys());
     if let Some(other) = parts.find(|part| !["metadata", "spec"].contains(&part.as_str())) {
-        return invalid(format!(
-            "has {other:?}; the template of a Job has only metadata and spec"
-        ));
+        return invalid(format!("has {other:?}; the template of a Job has only metadata and spec"));
     }
     let spec = &job["spec"];
     let pod = &spec["template"]["spec"];
@@ -31,10 +29,7 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
     }
     for name in ["parallelism", "completions"] {
         if spec[name].as_u64().is_some_and(|count| count != 1) {
-            return invalid(format!(
-                "spec.{name} is {}; a run has one pod, so leave it out",
-                spec[name]
-            ));
+            return invalid(format!("spec.{name} is {}; a run has one pod, so leave it out", spec[name]));
         }
     }
     let mut rules = spec["podFailurePolicy"]["rules"].as_array().into_iter().flatten();
@@ -43,9 +38,7 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
         return invalid(problem.to_owned());
     }
     list_images(&job).try_for_each(|name| check_image_name(KUBERNETES_ACTION_FIELD, name))?;
-    let volumes = job
-        .pointer_mut("/spec/template/spec/volumes")
-        .and_then(Value::as_array_mut);
+    let volumes = job.pointer_mut("/spec/template/spec/volumes").and_then(Value::as_array_mut);
     for volume in volumes.into_iter().flatten() {
         for kind in VOLUME_KINDS_WITH_MODES {
             if let Some(files) = volume.get_mut(kind) {
@@ -86,9 +79,7 @@ pub(super) fn with_images<T>(action: &KubernetesAction, with: impl FnOnce(&[&str
 /// Returns all images. One that is missing counts as empty, which no rule allows.
 fn list_images(job: &Value) -> impl Iterator<Item = &str> {
     let pod = &job["spec"]["template"]["spec"];
-    let lists = CONTAINER_LIST_FIELDS
-        .into_iter()
-        .flat_map(move |list| pod[list].as_array().into_iter().flatten());
+    let lists = CONTAINER_LIST_FIELDS.into_iter().flat_map(move |list| pod[list].as_array().into_iter().flatten());
     let of_containers = lists.map(|container| container["image"].as_str().unwrap_or_default());
     // A volume can show the files of an image.
     let volumes = pod["volumes"].as_array().into_iter().flatten();
@@ -107,9 +98,7 @@ mod tests {
         let mut job =
             json!({ "spec": { "template": { "spec": { "containers": [{ "name": "a", "image": "alpine" }] } } } });
         edit(&mut job);
-        Action::Kubernetes(KubernetesAction {
-            job: job.to_string().into(),
-        })
+        Action::Kubernetes(KubernetesAction { job: job.to_string().into() })
     }
 
     #[test]
@@ -122,10 +111,7 @@ mod tests {
             (job(|job| job["kind"] = json!("Job")), "\"kind\""),
             (job(|job| *job = json!([])), "no container"),
             (job(|job| job["spec"] = json!(null)), "no container"),
-            (
-                job(|job| job["spec"]["podFailurePolicy"] = json!({ "rules": [{ "action": "Ignore" }] })),
-                "Ignore",
-            ),
+            (job(|job| job["spec"]["podFailurePolicy"] = json!({ "rules": [{ "action": "Ignore" }] })), "Ignore"),
             (
                 job(|job| job["spec"]["template"]["spec"]["initContainers"] = json!([{ "name": "b" }])),
                 "not the name of an image",
@@ -141,10 +127,7 @@ mod tests {
 
     #[test]
     fn namespace_rules_check_every_image_of_a_job() {
-        let rules = NamespaceRules {
-            images: AllowList::from_names(["alpine"]),
-            ..NamespaceRules::default()
-        };
+        let rules = NamespaceRules { images: AllowList::from_names(["alpine"]), ..NamespaceRules::default() };
         let is_allowed =
             |action: &Action| with_action_summary(action, |activity| rules.check("shop", activity)).is_ok();
         assert!(is_allowed(&job(|_| {})));
@@ -173,9 +156,8 @@ mod tests {
             "containers": [{ "name": "a", "image": "alpine" }],
             "volumes": volumes(json!("0400"), json!("0755")),
         });
-        let mut action = KubernetesAction {
-            job: json!({ "spec": { "template": { "spec": pod } } }).to_string().into(),
-        };
+        let mut action =
+            KubernetesAction { job: json!({ "spec": { "template": { "spec": pod } } }).to_string().into() };
         check(&mut action).unwrap();
         let job: Value = serde_json::from_slice(&action.job).unwrap();
         let found = &job["spec"]["template"]["spec"]["volumes"];
@@ -186,9 +168,6 @@ mod tests {
     fn equal_templates_have_equal_bytes() {
         let text = r#"{"spec": {"template": {"spec": {"containers": [{"image": "alpine", "name": "a"}]}}}}"#;
         let spaced = Action::Kubernetes(KubernetesAction { job: text.into() });
-        assert_eq!(
-            spaced.check_and_encode().unwrap(),
-            job(|_| {}).check_and_encode().unwrap()
-        );
+        assert_eq!(spaced.check_and_encode().unwrap(), job(|_| {}).check_and_encode().unwrap());
     }
 }

@@ -120,13 +120,7 @@ fn grant_from_wire(
     })
 }
 
-fn describe_grant(
-    Grant {
-        role,
-        namespaces,
-        tasks,
-    }: &Grant,
-) -> String {
+fn describe_grant(Grant { role, namespaces, tasks }: &Grant) -> String {
     match tasks.is_any() {
         true => format!("{role} in {namespaces}"),
         false => format!("{role} of {tasks} in {namespaces}"),
@@ -140,10 +134,7 @@ fn describe_grant(
 pub fn provider_from_wire(wire: v1::Provider) -> Result<(String, Provider), Rejection> {
     let mut rules = Vec::new();
     for rule in wire.rules {
-        let rule = SignOnRule {
-            claims: rule.claims,
-            grant: grant_from_wire(&rule.role, rule.namespaces, rule.tasks)?,
-        };
+        let rule = SignOnRule { claims: rule.claims, grant: grant_from_wire(&rule.role, rule.namespaces, rule.tasks)? };
         if !rules.contains(&rule) {
             rules.push(rule);
         }
@@ -184,10 +175,8 @@ pub fn provider_to_wire(name: String, provider: Provider) -> v1::Provider {
 /// # Errors
 /// The role is unknown, the hash is invalid, or a list has too many names. `apply` checks the rest.
 pub fn new_token_from_wire(request: v1::CreateTokenRequest) -> Result<NewToken, Rejection> {
-    let exchange = request.uses.map(|uses_left| TokenExchangeTerms {
-        uses_left,
-        lifetime_ms: request.personal_lifetime_ms,
-    });
+    let exchange =
+        request.uses.map(|uses_left| TokenExchangeTerms { uses_left, lifetime_ms: request.personal_lifetime_ms });
     if exchange.is_none() && request.personal_lifetime_ms.is_some() {
         let problem = "is only for tokens that are exchanged for personal ones; set uses, too";
         return Err(Rejection::invalid("personal_lifetime", problem));
@@ -216,10 +205,7 @@ pub fn token_to_wire(id: u64, token: &AccessToken) -> v1::AccessToken {
         role: rights.role.to_string(),
         namespaces: allow_list_to_wire(&rights.namespaces),
         tasks: allow_list_to_wire(&rights.tasks),
-        person: token
-            .person
-            .as_ref()
-            .map(|person| format!("{}:{}", person.provider, person.subject)),
+        person: token.person.as_ref().map(|person| format!("{}:{}", person.provider, person.subject)),
         more_roles: rights.more.iter().map(describe_grant).collect(),
         workers: allow_list_to_wire(&rights.workers),
         queues: allow_list_to_wire(&rights.queues),
@@ -257,10 +243,7 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
         number,
         at_unix_ms: line.at.as_millis(),
         log_index: line.index,
-        principal: line
-            .principal
-            .map(|principal| principal.to_string())
-            .unwrap_or_default(),
+        principal: line.principal.map(|principal| principal.to_string()).unwrap_or_default(),
         name: line.name.clone(),
         address: line.address.map(|address| address.to_string()).unwrap_or_default(),
         call: line.call.name().to_owned(),
@@ -310,9 +293,7 @@ mod tests {
             name: "ann".into(),
             secret_sha256: vec![7; 32].into(),
             role: "worker".into(),
-            queues: Some(v1::AllowList {
-                names: vec!["images".into()],
-            }),
+            queues: Some(v1::AllowList { names: vec!["images".into()] }),
             ..v1::CreateTokenRequest::default()
         }
     }
@@ -362,22 +343,14 @@ mod tests {
             }
         }
         let http = Some("everything".to_owned());
-        let rules = v1::NamespaceRules {
-            http,
-            ..v1::NamespaceRules::default()
-        };
+        let rules = v1::NamespaceRules { http, ..v1::NamespaceRules::default() };
         assert!(rules_from_wire(rules).is_err());
     }
 
     #[test]
     fn refused_call_records_round_trip() {
         for principal in [None, Some(Principal::Token(3)), Some(Principal::Key { epoch: 1 })] {
-            let refusal = Refusal {
-                principal,
-                address: Some([10, 0, 0, 1].into()),
-                call: Call::Submit,
-                times: 9,
-            };
+            let refusal = Refusal { principal, address: Some([10, 0, 0, 1].into()), call: Call::Submit, times: 9 };
             assert_eq!(refusal_from_wire(&refusal_to_wire(&refusal)), Some(refusal));
         }
         assert_eq!(refusal_from_wire(&v1::RefusedCalls::default()), None);

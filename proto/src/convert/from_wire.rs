@@ -21,10 +21,7 @@ fn missing_field(field: &str, expected: &str) -> Rejection {
 /// Returns the value of an enumeration, refusing numbers this release does not know.
 fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Rejection> {
     E::try_from(number).map_err(|_| {
-        Rejection::invalid(
-            field,
-            format!("{number} is not a value this release knows; it may be too old"),
-        )
+        Rejection::invalid(field, format!("{number} is not a value this release knows; it may be too old"))
     })
 }
 
@@ -34,10 +31,7 @@ pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Rejection> {
     if at.as_millis() == unix_ms {
         Ok(at)
     } else {
-        Err(Rejection::invalid(
-            field,
-            format!("{unix_ms} ms is outside the years 1 to 9999"),
-        ))
+        Err(Rejection::invalid(field, format!("{unix_ms} ms is outside the years 1 to 9999")))
     }
 }
 
@@ -64,21 +58,12 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
         policy: PolicySpec::parse(wire.policy.iter().map(|param| (&param.key, &param.value)))?,
         bounds: schedule_bounds(wire.bounds.unwrap_or_default())?,
         zone: wire.zone.filter(|zone| !zone.is_empty()),
-        params: wire
-            .params
-            .into_iter()
-            .map(|(name, spec)| (name, param_spec(spec)))
-            .collect(),
+        params: wire.params.into_iter().map(|(name, spec)| (name, param_spec(spec))).collect(),
     })
 }
 
 fn param_spec(wire: v1::ParamSpec) -> ParamSpec {
-    ParamSpec {
-        help: wire.help,
-        default: wire.default,
-        choices: wire.choices,
-        pattern: wire.pattern,
-    }
+    ParamSpec { help: wire.help, default: wire.default, choices: wire.choices, pattern: wire.pattern }
 }
 
 /// The bounds of a task. The leader that accepts the task sets the seed of the jitter.
@@ -120,15 +105,9 @@ pub fn calendar(wire: Option<v1::Calendar>) -> Result<CalendarSpec, Rejection> {
         wire.description,
         text_or_default(wire.zone, ZONE_DEFAULT),
         wire.days,
-        wire.intervals
-            .into_iter()
-            .map(interval)
-            .collect::<Result<_, Rejection>>()?,
+        wire.intervals.into_iter().map(interval).collect::<Result<_, Rejection>>()?,
     );
-    Ok(CalendarSpec {
-        source: wire.source.map(|source| Box::new(calendar_source(source))),
-        ..spec
-    })
+    Ok(CalendarSpec { source: wire.source.map(|source| Box::new(calendar_source(source))), ..spec })
 }
 
 /// The source of a calendar, unchecked. Its status is ignored, because only the cluster sets it.
@@ -164,18 +143,13 @@ pub fn calendar_name(namespace: String, name: String) -> Result<(String, String)
 /// When no form is given, or an instant or a policy is not understood. The rules themselves are checked when they are compiled.
 pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, Rejection> {
     use v1::schedule::Form;
-    let form = wire.form.ok_or_else(|| {
-        missing_field(
-            "schedule",
-            "one of now, at, in, every, cron, rrule, after, manual, before",
-        )
-    })?;
+    let form = wire
+        .form
+        .ok_or_else(|| missing_field("schedule", "one of now, at, in, every, cron, rrule, after, manual, before"))?;
     Ok(match form {
         Form::Now(_) => Schedule::Now,
         Form::At(at) => Schedule::At(instant("schedule.at", at.at_unix_ms)?),
-        Form::In(delay) => Schedule::In {
-            delay_ms: delay.delay_ms,
-        },
+        Form::In(delay) => Schedule::In { delay_ms: delay.delay_ms },
         Form::Every(every) => Schedule::Every {
             every_ms: every.every_ms,
             anchor: instant("schedule.anchor", every.anchor_unix_ms.unwrap_or(0))?,
@@ -189,21 +163,16 @@ pub fn schedule(wire: v1::Schedule, accepted_at: Timestamp) -> Result<Schedule, 
         Form::Manual(_) => Schedule::Manual,
         Form::After(after) => Schedule::After {
             each: after.each,
-            parents: after
-                .tasks
-                .into_iter()
-                .map(|task| task_ref(Some(task)))
-                .collect::<Result<_, _>>()?,
+            parents: after.tasks.into_iter().map(|task| task_ref(Some(task))).collect::<Result<_, _>>()?,
             on: match decode_enum("schedule.on", after.on)? {
                 v1::Ending::Unspecified | v1::Ending::Success => RequiredOutcome::Success,
                 v1::Ending::Failure => RequiredOutcome::Failure,
                 v1::Ending::Any => RequiredOutcome::Any,
             },
         },
-        Form::Before(before) => Schedule::Before {
-            event: instant("schedule.at", before.event_unix_ms)?,
-            before_ms: before.before_ms,
-        },
+        Form::Before(before) => {
+            Schedule::Before { event: instant("schedule.at", before.event_unix_ms)?, before_ms: before.before_ms }
+        }
     })
 }
 
@@ -212,10 +181,7 @@ fn rrule(wire: v1::RruleSchedule, accepted_at: Timestamp) -> Result<Schedule, Re
         list.into_iter().map(|unix_ms| instant(field, unix_ms)).collect()
     };
     if wire.rules.is_empty() {
-        return Err(missing_field(
-            "schedule.rrule",
-            "at least one rule, for example FREQ=DAILY;BYHOUR=9",
-        ));
+        return Err(missing_field("schedule.rrule", "at least one rule, for example FREQ=DAILY;BYHOUR=9"));
     }
     let dtstart = match wire.dtstart_unix_ms {
         Some(unix_ms) => instant("schedule.dtstart", unix_ms)?,
@@ -243,9 +209,7 @@ pub fn ceil_to_second(at: Timestamp) -> Timestamp {
 
 fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Rejection> {
     let wire: v1::DstPolicy = decode_enum(field, number)?;
-    let found = DstPolicy::ALL
-        .into_iter()
-        .find(|(dst, _)| super::to_wire::dst_policy(*dst) == wire);
+    let found = DstPolicy::ALL.into_iter().find(|(dst, _)| super::to_wire::dst_policy(*dst) == wire);
     Ok(found.map_or_else(DstPolicy::default, |(dst, _)| dst))
 }
 
@@ -257,10 +221,7 @@ fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Rejection> {
 pub fn lost_run_outcome(number: i32) -> Result<LostRunOutcome, Rejection> {
     Ok(match decode_enum("resolution", number)? {
         v1::Resolution::Unspecified => {
-            return Err(Rejection::invalid(
-                "resolution",
-                "is missing; expected failed, finished or retry",
-            ));
+            return Err(Rejection::invalid("resolution", "is missing; expected failed, finished or retry"));
         }
         v1::Resolution::Failed => LostRunOutcome::Failed,
         v1::Resolution::Finished => LostRunOutcome::Finished,
@@ -281,10 +242,7 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
             let namespace = text_or_default(named.namespace, NAMESPACE_DEFAULT);
             sched_core::validate::validate_name("namespace", &namespace)?;
             sched_core::validate::validate_name("task", &named.name)?;
-            Ok(TaskRef::Name {
-                namespace,
-                name: named.name,
-            })
+            Ok(TaskRef::Name { namespace, name: named.name })
         }
         None => Err(missing_field("task", "an id or a name")),
     }
@@ -321,15 +279,9 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
                 let problem = format!("has {size} bytes, expected 1 to {NAME_BYTES_MAX}");
                 return Err(Rejection::invalid("request.caller.key", problem));
             }
-            Ok(RequestKey::Caller {
-                namespace,
-                key: caller.key,
-            })
+            Ok(RequestKey::Caller { namespace, key: caller.key })
         }
-        None => Err(missing_field(
-            "request",
-            "a request key, so that a repeat is recognised",
-        )),
+        None => Err(missing_field("request", "a request key, so that a repeat is recognised")),
     }
 }
 
@@ -345,10 +297,7 @@ pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
 /// When nothing is changed, a key is not known or comes twice, or a value is not acceptable.
 pub fn config_change(set: &[v1::Param], unset: &[String]) -> Result<(Config, Vec<String>), Rejection> {
     if set.is_empty() && unset.is_empty() {
-        return Err(Rejection::invalid(
-            "config",
-            "names no setting; expected for example tries=3",
-        ));
+        return Err(Rejection::invalid("config", "names no setting; expected for example tries=3"));
     }
     let mut config = Config::default();
     let mut cleared = Vec::new();

@@ -51,10 +51,7 @@ fn full_task_spec() -> TaskSpec {
 }
 
 fn client_key(nonce: u128) -> RequestKey {
-    RequestKey::Client {
-        expires_at: ACCEPTED_AT,
-        nonce,
-    }
+    RequestKey::Client { expires_at: ACCEPTED_AT, nonce }
 }
 
 fn wire_schedule(form: v1::schedule::Form) -> v1::Schedule {
@@ -67,15 +64,8 @@ fn schedules() -> Vec<Schedule> {
         Schedule::Now,
         Schedule::At(at(-5)),
         Schedule::In { delay_ms: 1_000 },
-        Schedule::Every {
-            every_ms: 300_000,
-            anchor: at(77),
-        },
-        Schedule::Cron {
-            expr: "0 9 * * 1-5".into(),
-            zone: "Europe/Zurich".into(),
-            dst: DstPolicy::Skip,
-        },
+        Schedule::Every { every_ms: 300_000, anchor: at(77) },
+        Schedule::Cron { expr: "0 9 * * 1-5".into(), zone: "Europe/Zurich".into(), dst: DstPolicy::Skip },
         Schedule::Rrule {
             rules: vec!["FREQ=DAILY;COUNT=3".into(), "RRULE:FREQ=WEEKLY".into()],
             dtstart: at(1_000),
@@ -86,38 +76,19 @@ fn schedules() -> Vec<Schedule> {
         },
         Schedule::Manual,
         Schedule::After {
-            parents: vec![
-                TaskRef::Id(TaskId(3)),
-                TaskRef::Name {
-                    namespace: "n".into(),
-                    name: "a".into(),
-                },
-            ],
+            parents: vec![TaskRef::Id(TaskId(3)), TaskRef::Name { namespace: "n".into(), name: "a".into() }],
             on: RequiredOutcome::Any,
             each: true,
         },
-        Schedule::Before {
-            event: at(90),
-            before_ms: 30,
-        },
+        Schedule::Before { event: at(90), before_ms: 30 },
     ];
-    schedules.extend(DstPolicy::ALL.map(|(dst, _)| Schedule::Cron {
-        expr: "@hourly".into(),
-        zone: "UTC".into(),
-        dst,
-    }));
+    schedules.extend(DstPolicy::ALL.map(|(dst, _)| Schedule::Cron { expr: "@hourly".into(), zone: "UTC".into(), dst }));
     schedules
 }
 
 fn actions() -> Vec<Action> {
-    let header = |name: &str, value: &str| Header {
-        name: name.into(),
-        value: value.into(),
-    };
-    let secret = |name: &str, prefix: &str| SecretRef {
-        name: name.into(),
-        prefix: prefix.into(),
-    };
+    let header = |name: &str, value: &str| Header { name: name.into(), value: value.into() };
+    let secret = |name: &str, prefix: &str| SecretRef { name: name.into(), prefix: prefix.into() };
     vec![
         Action::Command(CommandAction {
             argv: vec!["/bin/sh".into(), "-c".into(), "date".into()],
@@ -126,11 +97,7 @@ fn actions() -> Vec<Action> {
             stdin: vec![0, 255].into(),
             success_codes: vec![0, 3, -1],
             user: Some("backup".into()),
-            limits: Some(ProcessLimits {
-                cpu_s: Some(1),
-                memory_bytes: Some(1 << 30),
-                files: Some(30),
-            }),
+            limits: Some(ProcessLimits { cpu_s: Some(1), memory_bytes: Some(1 << 30), files: Some(30) }),
             keep_processes: true,
             secret_env: BTreeMap::from([("C".into(), secret("db", ""))]),
             secret_input: None,
@@ -148,11 +115,7 @@ fn actions() -> Vec<Action> {
             secret_input: None,
             keep_result: true,
         }),
-        Action::Sample(SampleAction {
-            succeed: true,
-            duration_ms: 9,
-            payload: vec![3].into(),
-        }),
+        Action::Sample(SampleAction { succeed: true, duration_ms: 9, payload: vec![3].into() }),
         Action::Mail(MailAction {
             from: Some("a@b".into()),
             to: vec!["c@d".into(), "e@f".into()],
@@ -169,11 +132,7 @@ fn actions() -> Vec<Action> {
             image: "alpine".into(),
             command: vec!["ls".into()],
             secret_env: BTreeMap::from([("C".into(), secret("db", ""))]),
-            volumes: vec![Volume {
-                source: "/srv".into(),
-                target: "/srv".into(),
-                read_only: true,
-            }],
+            volumes: vec![Volume { source: "/srv".into(), target: "/srv".into(), read_only: true }],
             ..ContainerAction::default()
         }),
         Action::Kubernetes(KubernetesAction {
@@ -190,10 +149,7 @@ fn task_with_every_field_round_trips() {
 
 #[test]
 fn task_with_defaults_round_trips() {
-    let spec = TaskSpec::new(
-        Schedule::Now,
-        actions().remove(2).check_and_encode().expect("acceptable"),
-    );
+    let spec = TaskSpec::new(Schedule::Now, actions().remove(2).check_and_encode().expect("acceptable"));
     let wire = to_wire::task_spec(&spec);
     assert!(wire.policy.is_empty(), "{:?}", wire.policy);
     assert_eq!(from_wire::task_spec(wire, ACCEPTED_AT), Ok(spec));
@@ -202,10 +158,7 @@ fn task_with_defaults_round_trips() {
 #[test]
 fn every_schedule_action_and_lost_run_outcome_round_trips() {
     for schedule in schedules() {
-        assert_eq!(
-            from_wire::schedule(to_wire::schedule(&schedule), ACCEPTED_AT),
-            Ok(schedule)
-        );
+        assert_eq!(from_wire::schedule(to_wire::schedule(&schedule), ACCEPTED_AT), Ok(schedule));
     }
     for action in actions() {
         let encoded = action.clone().check_and_encode().expect("acceptable");
@@ -221,10 +174,7 @@ fn every_schedule_action_and_lost_run_outcome_round_trips() {
 
 #[test]
 fn calendar_with_source_round_trips() {
-    let interval = Interval {
-        from: Timestamp::EPOCH,
-        to: ACCEPTED_AT,
-    };
+    let interval = Interval { from: Timestamp::EPOCH, to: ACCEPTED_AT };
     let source = CalendarSource {
         url: "https://x".into(),
         zone: "Europe/Zurich".into(),
@@ -249,33 +199,21 @@ fn calendar_with_source_round_trips() {
 
 #[test]
 fn names_keys_and_states_round_trip() {
-    let named = TaskRef::Name {
-        namespace: "n".into(),
-        name: "x".into(),
-    };
+    let named = TaskRef::Name { namespace: "n".into(), name: "x".into() };
     for task in [TaskRef::Id(TaskId(u64::MAX)), named] {
         assert_eq!(from_wire::task_ref(Some(to_wire::task_ref(&task))), Ok(task));
     }
     let run = RunId::new(TaskId(42), 3);
     assert_eq!(from_wire::run_id(Some(to_wire::run_id(run))), Ok(run));
-    let keys = [
-        client_key(u128::MAX - 7),
-        client_key(1 << 64),
-        RequestKey::Caller {
-            namespace: "n".into(),
-            key: "k".into(),
-        },
-    ];
+    let keys =
+        [client_key(u128::MAX - 7), client_key(1 << 64), RequestKey::Caller { namespace: "n".into(), key: "k".into() }];
     for key in keys {
         assert_eq!(from_wire::request_key(Some(to_wire::request_key(&key))), Ok(key));
     }
     for next in [
         NextRun::At(ACCEPTED_AT),
         NextRun::Never,
-        NextRun::GaveUp {
-            retry_at: ACCEPTED_AT,
-            searched_until: Timestamp::EPOCH,
-        },
+        NextRun::GaveUp { retry_at: ACCEPTED_AT, searched_until: Timestamp::EPOCH },
     ] {
         assert_eq!(from_wire::next_run(Some(to_wire::next_run(next))), Ok(next));
     }
@@ -296,10 +234,7 @@ fn missing_dtstart_defaults_to_acceptance_time_rounded_up() {
     };
     assert_eq!((dtstart.as_millis(), zone.as_str()), (1_700_000_001_000, "UTC"));
     for (ms, expected) in [(-1, 0), (-1_000, -1_000), (0, 0), (1, 1_000)] {
-        assert_eq!(
-            from_wire::ceil_to_second(Timestamp::from_millis(ms)).as_millis(),
-            expected
-        );
+        assert_eq!(from_wire::ceil_to_second(Timestamp::from_millis(ms)).as_millis(), expected);
     }
 }
 
@@ -309,10 +244,7 @@ type InvalidFieldCase = (&'static str, fn(&mut v1::TaskSpec));
 #[test]
 fn invalid_task_error_names_the_field() {
     fn cron(spec: &mut v1::TaskSpec, dst: i32) {
-        let cron = v1::CronSchedule {
-            dst,
-            ..v1::CronSchedule::default()
-        };
+        let cron = v1::CronSchedule { dst, ..v1::CronSchedule::default() };
         spec.schedule = Some(wire_schedule(v1::schedule::Form::Cron(cron)));
     }
     fn policy(spec: &mut v1::TaskSpec, key: &str, value: &str) {
@@ -329,14 +261,9 @@ fn invalid_task_error_names_the_field() {
         ("schedule.dst", |spec| cron(spec, 12)),
         ("action", |spec| spec.action = None),
         ("action.http_status", |spec| {
-            let http = v1::HttpAction {
-                url: "http://x".into(),
-                success_statuses: vec![70_000],
-                ..v1::HttpAction::default()
-            };
-            spec.action = Some(v1::Action {
-                kind: Some(v1::action::Kind::Http(http)),
-            });
+            let http =
+                v1::HttpAction { url: "http://x".into(), success_statuses: vec![70_000], ..v1::HttpAction::default() };
+            spec.action = Some(v1::Action { kind: Some(v1::action::Kind::Http(http)) });
         }),
         ("policy.overlap", |spec| policy(spec, "overlap", "maybe")),
         ("policy.priority", |spec| policy(spec, "priority", "1000")),
@@ -357,13 +284,8 @@ fn invalid_task_error_names_the_field() {
     assert!(from_wire::task_ref(None).is_err());
     assert!(from_wire::run_id(None).is_err());
     assert!(from_wire::request_key(None).is_err());
-    let long = v1::CallerKey {
-        namespace: String::new(),
-        key: "k".repeat(257),
-    };
-    let long = v1::RequestKey {
-        key: Some(v1::request_key::Key::Caller(long)),
-    };
+    let long = v1::CallerKey { namespace: String::new(), key: "k".repeat(257) };
+    let long = v1::RequestKey { key: Some(v1::request_key::Key::Caller(long)) };
     assert!(from_wire::request_key(Some(long)).is_err());
 }
 
@@ -413,8 +335,5 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
             assert_eq!(from_wire::task_spec(to_wire::task_spec(&task), ACCEPTED_AT), Ok(task));
         }
     }
-    assert!(
-        understood > 1_000,
-        "{understood}: the damage is too great to test anything"
-    );
+    assert!(understood > 1_000, "{understood}: the damage is too great to test anything");
 }

@@ -29,31 +29,16 @@ pub fn task_spec(spec: &TaskSpec) -> v1::TaskSpec {
         owner: spec.owner.clone(),
         description: spec.description.clone(),
         schedule: Some(schedule(&spec.schedule)),
-        action: Action::decode(&spec.action.bytes)
-            .ok()
-            .map(|kind| v1::Action { kind: Some(kind) }),
-        policy: spec
-            .policy
-            .pairs()
-            .map(|(name, text)| v1::Param::new(name, text))
-            .collect(),
+        action: Action::decode(&spec.action.bytes).ok().map(|kind| v1::Action { kind: Some(kind) }),
+        policy: spec.policy.pairs().map(|(name, text)| v1::Param::new(name, text)).collect(),
         bounds: (spec.bounds != Bounds::default()).then(|| schedule_bounds(&spec.bounds)),
         zone: spec.zone.clone(),
-        params: spec
-            .params
-            .iter()
-            .map(|(name, spec)| (name.clone(), param_spec(spec.clone())))
-            .collect(),
+        params: spec.params.iter().map(|(name, spec)| (name.clone(), param_spec(spec.clone()))).collect(),
     }
 }
 
 fn param_spec(spec: ParamSpec) -> v1::ParamSpec {
-    v1::ParamSpec {
-        help: spec.help,
-        default: spec.default,
-        choices: spec.choices,
-        pattern: spec.pattern,
-    }
+    v1::ParamSpec { help: spec.help, default: spec.default, choices: spec.choices, pattern: spec.pattern }
 }
 
 /// Returns a task that a caller submits. With `starts_when_accepted`, the leader's clock decides where its rules begin, instead of their
@@ -61,9 +46,7 @@ fn param_spec(spec: ParamSpec) -> v1::ParamSpec {
 pub fn task_spec_for_submit(spec: &TaskSpec, starts_when_accepted: bool) -> v1::TaskSpec {
     let mut task = task_spec(spec);
     if starts_when_accepted
-        && let Some(v1::Schedule {
-            form: Some(v1::schedule::Form::Rrule(rule)),
-        }) = &mut task.schedule
+        && let Some(v1::Schedule { form: Some(v1::schedule::Form::Rrule(rule)) }) = &mut task.schedule
     {
         rule.dtstart_unix_ms = None;
     }
@@ -150,27 +133,15 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
     use v1::schedule::Form;
     let form = match schedule {
         Schedule::Now => Form::Now(v1::NowSchedule {}),
-        Schedule::At(at) => Form::At(v1::AtSchedule {
-            at_unix_ms: at.as_millis(),
-        }),
+        Schedule::At(at) => Form::At(v1::AtSchedule { at_unix_ms: at.as_millis() }),
         Schedule::In { delay_ms } => Form::In(v1::InSchedule { delay_ms: *delay_ms }),
-        Schedule::Every { every_ms, anchor } => Form::Every(v1::EverySchedule {
-            every_ms: *every_ms,
-            anchor_unix_ms: Some(anchor.as_millis()),
-        }),
-        Schedule::Cron { expr, zone, dst } => Form::Cron(v1::CronSchedule {
-            expr: expr.clone(),
-            zone: zone.clone(),
-            dst: dst_policy(*dst).into(),
-        }),
-        Schedule::Rrule {
-            rules,
-            dtstart,
-            rdates,
-            exdates,
-            zone,
-            dst,
-        } => Form::Rrule(v1::RruleSchedule {
+        Schedule::Every { every_ms, anchor } => {
+            Form::Every(v1::EverySchedule { every_ms: *every_ms, anchor_unix_ms: Some(anchor.as_millis()) })
+        }
+        Schedule::Cron { expr, zone, dst } => {
+            Form::Cron(v1::CronSchedule { expr: expr.clone(), zone: zone.clone(), dst: dst_policy(*dst).into() })
+        }
+        Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => Form::Rrule(v1::RruleSchedule {
             rules: rules.clone(),
             dtstart_unix_ms: Some(dtstart.as_millis()),
             rdates_unix_ms: rdates.iter().map(|at| at.as_millis()).collect(),
@@ -189,10 +160,9 @@ pub fn schedule(schedule: &Schedule) -> v1::Schedule {
             }
             .into(),
         }),
-        Schedule::Before { event, before_ms } => Form::Before(v1::BeforeSchedule {
-            event_unix_ms: event.as_millis(),
-            before_ms: *before_ms,
-        }),
+        Schedule::Before { event, before_ms } => {
+            Form::Before(v1::BeforeSchedule { event_unix_ms: event.as_millis(), before_ms: *before_ms })
+        }
     };
     v1::Schedule { form: Some(form) }
 }
@@ -231,10 +201,7 @@ pub fn next_run(next: NextRun) -> v1::NextRun {
     let next = match next {
         NextRun::At(at) => Next::AtUnixMs(at.as_millis()),
         NextRun::Never => Next::Never(v1::NextRunNever {}),
-        NextRun::GaveUp {
-            retry_at,
-            searched_until,
-        } => Next::GaveUp(v1::NextRunGaveUp {
+        NextRun::GaveUp { retry_at, searched_until } => Next::GaveUp(v1::NextRunGaveUp {
             retry_at_unix_ms: retry_at.as_millis(),
             searched_until_unix_ms: searched_until.as_millis(),
         }),
@@ -274,12 +241,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         next_needs: None,
         policy_defaults: policy_defaults(&task.spec, &status.policy),
         by: task.by.clone(),
-        recent: status
-            .recent
-            .strip
-            .outcomes()
-            .map(|marked| occurrence_outcome(marked).into())
-            .collect(),
+        recent: status.recent.strip.outcomes().map(|marked| occurrence_outcome(marked).into()).collect(),
         finished_at_unix_ms: status.recent.finished_at.map(Timestamp::as_millis),
         failed_at_unix_ms: status.recent.failed_at.map(Timestamp::as_millis),
         missed_at_unix_ms: status.recent.missed_at.map(Timestamp::as_millis),
@@ -302,10 +264,7 @@ pub fn occurrence_outcome(mark: OccurrenceOutcome) -> v1::Mark {
 
 /// The name of a run.
 pub fn run_id(id: RunId) -> v1::RunId {
-    v1::RunId {
-        task: id.task.0,
-        number: id.number,
-    }
+    v1::RunId { task: id.task.0, number: id.number }
 }
 
 /// The outcome that an operator sets for a lost run.
@@ -466,10 +425,7 @@ fn last_line(output: &[u8]) -> String {
 
 /// Returns the reason for a run's state. The reason of a ready run is derived here, because nothing changes its record while it waits.
 fn run_state_reason(run: &Run) -> String {
-    if let Some(children) = run
-        .children
-        .filter(|_| run.state == RunState::Expanded && run.reason.is_empty())
-    {
+    if let Some(children) = run.children.filter(|_| run.state == RunState::Expanded && run.reason.is_empty()) {
         return children.summary();
     }
     let wanted = sched_core::explain::describe_worker_requirements(run);
@@ -495,10 +451,7 @@ fn run_state_reason(run: &Run) -> String {
 }
 
 pub(super) fn resource_usage(usage: ResourceUsage) -> v1::ResourceUsage {
-    v1::ResourceUsage {
-        cpu_ms: usage.cpu_ms,
-        memory_peak_bytes: usage.memory_peak_bytes,
-    }
+    v1::ResourceUsage { cpu_ms: usage.cpu_ms, memory_peak_bytes: usage.memory_peak_bytes }
 }
 
 fn attempt(attempt: &Attempt) -> v1::Attempt {
@@ -546,10 +499,9 @@ pub fn task_ref(task: &TaskRef) -> v1::TaskRef {
     use v1::task_ref::By;
     let by = match task {
         TaskRef::Id(id) => By::Id(id.0),
-        TaskRef::Name { namespace, name } => By::Named(v1::NamedTask {
-            namespace: namespace.clone(),
-            name: name.clone(),
-        }),
+        TaskRef::Name { namespace, name } => {
+            By::Named(v1::NamedTask { namespace: namespace.clone(), name: name.clone() })
+        }
     };
     v1::TaskRef { by: Some(by) }
 }
@@ -563,10 +515,9 @@ pub fn request_key(key: &RequestKey) -> v1::RequestKey {
             nonce_high: (nonce >> 64) as u64,
             nonce_low: *nonce as u64,
         }),
-        RequestKey::Caller { namespace, key } => Key::Caller(v1::CallerKey {
-            namespace: namespace.clone(),
-            key: key.clone(),
-        }),
+        RequestKey::Caller { namespace, key } => {
+            Key::Caller(v1::CallerKey { namespace: namespace.clone(), key: key.clone() })
+        }
     };
     v1::RequestKey { key: Some(key) }
 }

@@ -129,18 +129,12 @@ impl FromIterator<(String, Bytes)> for Secrets {
 
 /// Returns the wire form of a token.
 pub fn token_to_wire(token: AttemptToken) -> pb::Token {
-    pb::Token {
-        index: token.index,
-        position: token.position,
-    }
+    pb::Token { index: token.index, position: token.position }
 }
 
 /// Returns the wire form of an attempt.
 pub fn attempt_to_wire(run: RunId, token: AttemptToken) -> pb::Attempt {
-    pb::Attempt {
-        run: Some(run_id(run)),
-        token: Some(token_to_wire(token)),
-    }
+    pb::Attempt { run: Some(run_id(run)), token: Some(token_to_wire(token)) }
 }
 
 /// Reads a run id.
@@ -159,13 +153,7 @@ pub fn run_id_from_wire(run: Option<v1::RunId>) -> Result<RunId, WireError> {
 pub fn attempt_from_wire(attempt: Option<&pb::Attempt>) -> Result<(RunId, AttemptToken), WireError> {
     let attempt = attempt.ok_or(WireError::Missing("attempt"))?;
     let token = attempt.token.ok_or(WireError::Missing("attempt.token"))?;
-    Ok((
-        run_id_from_wire(attempt.run)?,
-        AttemptToken {
-            index: token.index,
-            position: token.position,
-        },
-    ))
+    Ok((run_id_from_wire(attempt.run)?, AttemptToken { index: token.index, position: token.position }))
 }
 
 /// Returns the message that starts a job, as a leader sends it: for tests of workers. A worker refuses an action that is not valid.
@@ -261,10 +249,7 @@ pub fn result_to_wire(result: &RunResult) -> pb::Result {
         Verdict::GiveUp { reason } => (pb::Verdict::GiveUp, reason.as_str(), 0),
         Verdict::Snooze { delay_ms, reason } => (pb::Verdict::Snooze, reason.as_str(), *delay_ms),
         Verdict::Cancelled => (pb::Verdict::Cancelled, "", 0),
-        Verdict::Abandoned {
-            reason,
-            stopping: false,
-        } => (pb::Verdict::Abandoned, reason.as_str(), 0),
+        Verdict::Abandoned { reason, stopping: false } => (pb::Verdict::Abandoned, reason.as_str(), 0),
         Verdict::Abandoned { reason, stopping: true } => (pb::Verdict::Stopped, reason.as_str(), 0),
         Verdict::Lost { reason } => (pb::Verdict::Lost, reason.as_str(), 0),
         Verdict::Unknown { reason } => (pb::Verdict::Unknown, reason.as_str(), 0),
@@ -292,19 +277,10 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         pb::Verdict::Success => Verdict::Success,
         pb::Verdict::Failure => Verdict::Failure { reason: result.reason },
         pb::Verdict::GiveUp => Verdict::GiveUp { reason: result.reason },
-        pb::Verdict::Snooze => Verdict::Snooze {
-            delay_ms: result.delay_ms,
-            reason: result.reason,
-        },
+        pb::Verdict::Snooze => Verdict::Snooze { delay_ms: result.delay_ms, reason: result.reason },
         pb::Verdict::Cancelled => Verdict::Cancelled,
-        pb::Verdict::Abandoned => Verdict::Abandoned {
-            reason: result.reason,
-            stopping: false,
-        },
-        pb::Verdict::Stopped => Verdict::Abandoned {
-            reason: result.reason,
-            stopping: true,
-        },
+        pb::Verdict::Abandoned => Verdict::Abandoned { reason: result.reason, stopping: false },
+        pb::Verdict::Stopped => Verdict::Abandoned { reason: result.reason, stopping: true },
         pb::Verdict::Lost => Verdict::Lost { reason: result.reason },
         pb::Verdict::Unknown => Verdict::Unknown { reason: result.reason },
     };
@@ -315,10 +291,9 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
         ended_at: Timestamp::from_millis(result.ended_at_ms),
         output_tail: result.output_tail.into(),
         result: result.result.into(),
-        usage: result.usage.map(|usage| ResourceUsage {
-            cpu_ms: usage.cpu_ms,
-            memory_peak_bytes: usage.memory_peak_bytes,
-        }),
+        usage: result
+            .usage
+            .map(|usage| ResourceUsage { cpu_ms: usage.cpu_ms, memory_peak_bytes: usage.memory_peak_bytes }),
     };
     Ok(result.truncate_to_limits())
 }
@@ -331,11 +306,7 @@ pub fn result_from_wire(result: pb::Result) -> Result<RunResult, WireError> {
 pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
     if hello.protocol_version != PROTOCOL_VERSION {
         let expected = PROTOCOL_VERSION.to_string();
-        return Err(out_of_range(
-            "protocol_version",
-            hello.protocol_version.into(),
-            expected,
-        ));
+        return Err(out_of_range("protocol_version", hello.protocol_version.into(), expected));
     }
     if !(1..=WORKER_SLOTS_MAX).contains(&hello.slots) {
         let expected = format!("1 to {WORKER_SLOTS_MAX}");
@@ -359,11 +330,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
         node: hello.node.map(NodeId),
         slots: hello.slots,
         labels: hello.labels.into_iter().collect(),
-        held: hello
-            .held
-            .iter()
-            .map(|held| attempt_from_wire(Some(held)))
-            .collect::<Result<_, _>>()?,
+        held: hello.held.iter().map(|held| attempt_from_wire(Some(held))).collect::<Result<_, _>>()?,
         queues: hello.queues.into_iter().collect(),
         dedicated: hello.dedicated,
         temporary: hello.temporary,
@@ -372,10 +339,7 @@ pub fn session_open_from_wire(hello: pb::Hello) -> Result<Command, WireError> {
 
 /// Returns the wire form of the end of a journal.
 pub fn journal_position_to_wire(position: JournalPosition) -> pb::JournalPosition {
-    pb::JournalPosition {
-        length: position.length,
-        head: Bytes::copy_from_slice(&position.head),
-    }
+    pb::JournalPosition { length: position.length, head: Bytes::copy_from_slice(&position.head) }
 }
 
 /// Reads the end of a journal, where there is one.
@@ -390,10 +354,7 @@ pub fn journal_position_from_wire(
         let size = position.head.len() as u64;
         out_of_range("journal_position.head", size, "16 bytes".to_owned())
     })?;
-    Ok(Some(JournalPosition {
-        length: position.length,
-        head,
-    }))
+    Ok(Some(JournalPosition { length: position.length, head }))
 }
 
 /// Returns the two halves of a journal id, the high one first.
@@ -412,10 +373,7 @@ fn out_of_range(field: &'static str, value: u64, expected: String) -> WireError 
 }
 
 fn decode_enum<E: TryFrom<i32>>(field: &'static str, value: i32) -> Result<E, WireError> {
-    E::try_from(value).map_err(|_| WireError::Unknown {
-        field,
-        value: value.into(),
-    })
+    E::try_from(value).map_err(|_| WireError::Unknown { field, value: value.into() })
 }
 
 fn millis(duration: Duration) -> u64 {

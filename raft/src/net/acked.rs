@@ -30,8 +30,6 @@ impl AckedPositions {
     /// Whether a member that lacks the entry at `lacking` had acknowledged it to the leader of `term`.
     pub(crate) fn has_lost_acked_entry(&self, member: u64, term: u64, lacking: LogId) -> bool {
         let members = self.members.lock();
-        members
-            .get(&member)
-            .is_some_and(|(known, matched)| *known == term && *matched >= Some(lacking))
+        members.get(&member).is_some_and(|(known, matched)| *known == term && *matched >= Some(lacking))
     }
 }

@@ -85,32 +85,21 @@ where
         let _ = outbound.try_send(wire::encode_append_request(Some(route), request));
     }
     let opened = tokio::time::timeout(DIAL_TIMEOUT * 2, client.append_stream(ReceiverStream::new(requests))).await;
-    let inbound = opened
-        .map_err(|_| timeout(DIAL_TIMEOUT * 2))?
-        .map_err(|e| status_to_rpc_error(&e))?
-        .into_inner();
+    let inbound = opened.map_err(|_| timeout(DIAL_TIMEOUT * 2))?.map_err(|e| status_to_rpc_error(&e))?.into_inner();
     let exchange = AppendStream::new(input, outbound, inbound, sent, log_end);
-    Ok(stream::unfold(
-        (exchange, timeout),
-        |(mut exchange, timeout)| async move {
-            let item = exchange.next_reply(&timeout).await?;
-            // After any other reply than an acknowledgement, the follower has ended the stream and openraft opens a new one.
-            exchange.ended = !matches!(item, Ok(Ok(_)));
-            Some((item, (exchange, timeout)))
-        },
-    ))
+    Ok(stream::unfold((exchange, timeout), |(mut exchange, timeout)| async move {
+        let item = exchange.next_reply(&timeout).await?;
+        // After any other reply than an acknowledgement, the follower has ended the stream and openraft opens a new one.
+        exchange.ended = !matches!(item, Ok(Ok(_)));
+        Some((item, (exchange, timeout)))
+    }))
 }
 
 impl InFlightAppend {
     fn from_request(request: &AppendEntriesRequest<TypeConfig>) -> Self {
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
         let bytes = request.entries.iter().map(|entry| entry.record().len()).sum();
-        Self {
-            previous: request.prev_log_id,
-            last,
-            bytes,
-            at: Instant::now(),
-        }
+        Self { previous: request.prev_log_id, last, bytes, at: Instant::now() }
     }
 }
 
@@ -169,11 +158,7 @@ where
     }
 
     fn commit_delay(&self) -> Duration {
-        if self.streak.0 < APPENDS_FOR_STEADY_LOAD_MIN {
-            COMMIT_DELAY
-        } else {
-            COMMIT_DELAY_UNDER_STEADY_LOAD
-        }
+        if self.streak.0 < APPENDS_FOR_STEADY_LOAD_MIN { COMMIT_DELAY } else { COMMIT_DELAY_UNDER_STEADY_LOAD }
     }
 
     fn send(&mut self, request: Option<AppendEntriesRequest<TypeConfig>>) {
@@ -185,11 +170,7 @@ where
         let sent = InFlightAppend::from_request(&request);
         if !request.entries.is_empty() {
             let (count, at) = self.streak;
-            let before = if sent.at < at + COMMIT_DELAY_UNDER_STEADY_LOAD {
-                count
-            } else {
-                0
-            };
+            let before = if sent.at < at + COMMIT_DELAY_UNDER_STEADY_LOAD { count } else { 0 };
             self.streak = (before.saturating_add(1), sent.at);
         }
         match self.announced {
@@ -205,11 +186,7 @@ where
         }
         let wire = wire::encode_append_request(None, &request);
         // The channel holds all appends that may be in flight. If it is closed, the reply stream has ended.
-        if self
-            .outbound
-            .as_ref()
-            .is_some_and(|outbound| outbound.try_send(wire).is_ok())
-        {
+        if self.outbound.as_ref().is_some_and(|outbound| outbound.try_send(wire).is_ok()) {
             self.bytes += sent.bytes;
             self.sent_end = sent.last;
             self.in_flight.push_back(sent);
@@ -227,10 +204,7 @@ where
             .transpose()
             .map_err(|e| status_to_rpc_error(&e))?
             .ok_or_else(|| broken("the follower ended the stream"))?;
-        let sent = self
-            .in_flight
-            .pop_front()
-            .ok_or_else(|| broken("a reply without a request"))?;
+        let sent = self.in_flight.pop_front().ok_or_else(|| broken("a reply without a request"))?;
         self.bytes -= sent.bytes;
         self.replied_at = Instant::now();
         wire::decode_append_reply(reply, sent.previous, sent.last).map_err(|e| status_to_rpc_error(&e))

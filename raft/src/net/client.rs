@@ -85,10 +85,7 @@ impl RaftClient {
         let route = route.ok_or_else(|| unreachable_error("this node belongs to no cluster yet"))?;
         let peer = match self.peers.get(self.target) {
             Some(peer) => peer,
-            None => self
-                .peers
-                .connect(self.target, &self.addresses)
-                .map_err(unreachable_error)?,
+            None => self.peers.connect(self.target, &self.addresses).map_err(unreachable_error)?,
         };
         Ok((peer, route))
     }
@@ -108,9 +105,7 @@ impl RaftClient {
             Ok(Err(status)) => {
                 if status.code() == Code::FailedPrecondition {
                     self.counters.refused_by_peers.add(1);
-                    self.peers
-                        .refusals
-                        .record(self.target, &self.addresses.peer_address, status.message());
+                    self.peers.refusals.record(self.target, &self.addresses.peer_address, status.message());
                 }
                 Err(status_to_rpc_error(&status))
             }
@@ -119,12 +114,7 @@ impl RaftClient {
     }
 
     fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> RpcError {
-        RPCError::Timeout(Timeout {
-            action,
-            id: self.peers.local_node_id(),
-            target: self.target,
-            timeout,
-        })
+        RPCError::Timeout(Timeout { action, id: self.peers.local_node_id(), target: self.target, timeout })
     }
 
     /// Sends one append on the control connection.
@@ -141,8 +131,7 @@ impl RaftClient {
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
         let result =
             wire::decode_append_reply(reply.await?, request.prev_log_id, last).map_err(|e| status_to_rpc_error(&e))?;
-        self.peers
-            .check_append_result(self.target, request.vote.leader_id().term, result)
+        self.peers.check_append_result(self.target, request.vote.leader_id().term, result)
     }
 }
 
@@ -166,9 +155,7 @@ impl Peers {
                     index,
                     "a member lost log entries that it had acknowledged, its data folder was restored or copied; replace the node"
                 );
-                return Err(unreachable_error(format!(
-                    "its log went backwards, it lacks entry {index}"
-                )));
+                return Err(unreachable_error(format!("its log went backwards, it lacks entry {index}")));
             }
             Err(_) => {}
         }
@@ -236,9 +223,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 return Ok(replies);
             }
             if self.timers.is_withholding_heartbeats() {
-                return Err(unreachable_error(
-                    "no quorum answers, so the followers may elect another leader",
-                ));
+                return Err(unreachable_error("no quorum answers, so the followers may elect another leader"));
             }
             let limit = self.timers.heartbeat_timeout();
             let first = futures::StreamExt::next(&mut input).await;
@@ -283,8 +268,7 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
         let call =
             async { wire::decode_transfer_reply(peer.control.transfer_leader(wire).await?.into_inner(), &request) };
         // The receiver waits for the rest of the log, up to its election timeout.
-        self.call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl() * 2, call)
-            .await
+        self.call_with_timeout(RPCTypes::TransferLeader, option.hard_ttl() * 2, call).await
     }
 
     async fn full_snapshot(

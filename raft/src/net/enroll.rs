@@ -27,10 +27,7 @@ pub(crate) struct EnrollService {
 
 impl EnrollService {
     pub(crate) fn new(core: &Arc<RaftGroup>) -> Self {
-        Self {
-            core: Arc::downgrade(core),
-            places: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)),
-        }
+        Self { core: Arc::downgrade(core), places: Arc::new(Semaphore::new(CONCURRENT_ENROLLMENTS_MAX)) }
     }
 }
 
@@ -40,9 +37,7 @@ impl peer::entrance_server::Entrance for EnrollService {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
         let core = core.ok_or_else(|| Status::unavailable("the node is stopping"))?;
         let Ok(place) = self.places.clone().try_acquire_owned() else {
-            return Err(Status::resource_exhausted(
-                "too many nodes enter at once; try again in a second",
-            ));
+            return Err(Status::resource_exhausted("too many nodes enter at once; try again in a second"));
         };
         let remote = request.extensions().get::<RemoteEnd>().cloned();
         let token = request.into_inner().token;
@@ -93,16 +88,12 @@ async fn handle_enroll(core: &RaftGroup, remote: Option<&RemoteEnd>, token: &str
     if !core.is_leader() {
         return Ok(Outcome::NotLeader(not_leader_reply(core, core.leader())));
     }
-    holder
-        .redeem_join_token(token, node, remote.and_then(RemoteEnd::address))
-        .await?;
+    holder.redeem_join_token(token, node, remote.and_then(RemoteEnd::address)).await?;
     tracing::info!(node = number, "a new node has got the cluster key");
     Ok(cluster_keys_reply(holder))
 }
 
 fn cluster_keys_reply(holder: &dyn KeyHolder) -> Outcome {
     let keys = holder.keys().into_iter();
-    Outcome::Keys(ClusterKeys {
-        keys: keys.map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect(),
-    })
+    Outcome::Keys(ClusterKeys { keys: keys.map(|(epoch, pem)| peer::ClusterKey { epoch, pem }).collect() })
 }

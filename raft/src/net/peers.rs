@@ -82,12 +82,7 @@ impl Peers {
     /// Returns the route of a message to `to`; `None` before this node belongs to a cluster.
     pub(crate) fn route(&self, to: u64) -> Option<Route> {
         let cluster = self.cluster()?;
-        Some(Route {
-            cluster: cluster.to_vec().into(),
-            from: self.me,
-            to,
-            group: self.group,
-        })
+        Some(Route { cluster: cluster.to_vec().into(), from: self.me, to, group: self.group })
     }
 
     /// Returns the connections to a member. They are replaced when its address or key has changed.
@@ -103,12 +98,8 @@ impl Peers {
             return Ok(peer.clone());
         }
         let connect = || self.dial(&addresses.peer_address, Some(addresses.key));
-        let peer = PeerConnections {
-            addresses: addresses.clone(),
-            log: connect()?,
-            control: connect()?,
-            bulk: connect()?,
-        };
+        let peer =
+            PeerConnections { addresses: addresses.clone(), log: connect()?, control: connect()?, bulk: connect()? };
         peers.insert(node, peer.clone());
         Ok(peer)
     }

@@ -70,12 +70,8 @@ impl RestartedRemovedNodes {
     /// Returns the nodes of the last hour.
     pub(crate) fn list(&self) -> Vec<(NodeId, String)> {
         let known = self.0.lock();
-        let recent = known
-            .iter()
-            .filter(|(_, (_, at))| at.elapsed() < REMOVED_NODE_RETENTION);
-        recent
-            .map(|(node, (address, _))| (NodeId(*node), address.clone()))
-            .collect()
+        let recent = known.iter().filter(|(_, (_, at))| at.elapsed() < REMOVED_NODE_RETENTION);
+        recent.map(|(node, (address, _))| (NodeId(*node), address.clone())).collect()
     }
 }
 

@@ -25,10 +25,7 @@ impl PeerAuthInterceptor {
 
 impl Interceptor for PeerAuthInterceptor {
     fn call(&mut self, request: Request<()>) -> Result<Request<()>, Status> {
-        let core = self
-            .0
-            .upgrade()
-            .ok_or_else(|| Status::unavailable("the node is stopping"))?;
+        let core = self.0.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
         let remote = request.extensions().get::<RemoteEnd>();
         match authenticate_peer(&core, remote) {
             Ok(_) => Ok(request),
@@ -81,9 +78,7 @@ fn authenticate_peer(core: &RaftGroup, remote: Option<&RemoteEnd>) -> Result<Pee
             peer.key
         )),
         None if peer.is_certified => Ok(peer),
-        None => Err(format!(
-            "the sender says that it is node {node}, but has no certificate of this cluster"
-        )),
+        None => Err(format!("the sender says that it is node {node}, but has no certificate of this cluster")),
     }
 }
 

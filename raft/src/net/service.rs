@@ -47,10 +47,7 @@ type Replies = Pin<Box<dyn Stream<Item = Result<AppendReply, Status>> + Send>>;
 
 impl Service {
     pub(crate) fn new(core: &Arc<RaftGroup>) -> Self {
-        Self {
-            core: Arc::downgrade(core),
-            receiving: Arc::new(Semaphore::new(1)),
-        }
+        Self { core: Arc::downgrade(core), receiving: Arc::new(Semaphore::new(1)) }
     }
 
     fn core(&self) -> Result<Arc<RaftGroup>, Status> {
@@ -72,12 +69,7 @@ fn check_receiver<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a 
         core.board.counters.peer_refused.add(1);
         let from = route.map_or(0, |route| route.from);
         if core.refusal_log.should_log(from) {
-            tracing::warn!(
-                node = core.node,
-                from,
-                why = status.message(),
-                "a peer's message was refused"
-            );
+            tracing::warn!(node = core.node, from, why = status.message(), "a peer's message was refused");
         }
     }
     checked
@@ -102,10 +94,7 @@ fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Rou
         ));
     }
     if route.to != core.node {
-        return no(format!(
-            "this is node {}, not {}; {WRONG_NODE_ADVICE}",
-            core.node, route.to
-        ));
+        return no(format!("this is node {}, not {}; {WRONG_NODE_ADVICE}", core.node, route.to));
     }
     if route.group != core.peers.group() {
         return no(format!("there is no group {} here", route.group));
@@ -126,20 +115,13 @@ fn raft_error_status(error: &impl std::fmt::Display) -> Status {
 
 fn to_leader_hint(core: &RaftGroup, leader: Leader) -> LeaderHint {
     let term = core.roles.borrow().term;
-    LeaderHint {
-        node: leader.node.0,
-        peer_address: leader.peer_address,
-        client_address: leader.client_address,
-        term,
-    }
+    LeaderHint { node: leader.node.0, peer_address: leader.peer_address, client_address: leader.client_address, term }
 }
 
 /// Returns the reply of a node that is not the leader.
 pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> peer::NotLeader {
     let leader = leader.filter(|leader| leader.node.0 != core.node);
-    peer::NotLeader {
-        leader: leader.map(|leader| to_leader_hint(core, leader)),
-    }
+    peer::NotLeader { leader: leader.map(|leader| to_leader_hint(core, leader)) }
 }
 
 #[tonic::async_trait]
@@ -148,20 +130,14 @@ impl peer::peer_server::Peer for Service {
         let core = self.core()?;
         let request = request.into_inner();
         if request.to != 0 && request.to != core.node {
-            return Err(Status::failed_precondition(format!(
-                "this is node {}, not {}",
-                core.node, request.to
-            )));
+            return Err(Status::failed_precondition(format!("this is node {}, not {}", core.node, request.to)));
         }
         let mut initial_cluster = core.options.initial_cluster.clone();
         initial_cluster.sort();
         Ok(Response::new(HelloReply {
             node: core.node,
             cluster: core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default().into(),
-            agreed: current_agreement(&core)
-                .map(|a| a.cluster_id().to_vec())
-                .unwrap_or_default()
-                .into(),
+            agreed: current_agreement(&core).map(|a| a.cluster_id().to_vec()).unwrap_or_default().into(),
             initial_cluster,
             peer_address: core.options.peer_advertise.clone(),
             client_address: core.options.client_advertise.clone(),
@@ -202,9 +178,8 @@ impl peer::peer_server::Peer for Service {
             reply => reply,
         };
         let reply = reply.map_err(|_| Status::deadline_exceeded("the append was not written in time"))?;
-        let result = reply
-            .ok_or_else(|| Status::unavailable("consensus has stopped"))?
-            .map_err(|e| fatal_status(&e))?;
+        let result =
+            reply.ok_or_else(|| Status::unavailable("consensus has stopped"))?.map_err(|e| fatal_status(&e))?;
         Ok(Response::new(wire::encode_append_reply(&result)))
     }
 
@@ -215,9 +190,7 @@ impl peer::peer_server::Peer for Service {
         let is_transfer = request.transfer;
         let mut request = wire::decode_vote_request(&request)?;
         if !is_transfer && core.timers.has_leader() {
-            return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(
-                &core,
-            ))));
+            return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(&core))));
         }
         // All that this changes is that openraft's own, longer lease does not count.
         request.leadership_transfer_from = core.timers.vote();
@@ -268,10 +241,7 @@ impl peer::peer_server::Peer for Service {
         let outcome = match reads::read_index_for_peer(&core).await {
             Ok(index) => {
                 // Only the index matters: up to a committed index, all nodes apply the same entries.
-                let last = index.map(|index| peer::Position {
-                    term: core.roles.borrow().term,
-                    index,
-                });
+                let last = index.map(|index| peer::Position { term: core.roles.borrow().term, index });
                 Outcome::Read(peer::Accepted { last })
             }
             Err(ProposeError::NotLeader { leader }) => Outcome::NotLeader(not_leader_reply(&core, leader)),
@@ -330,9 +300,7 @@ async fn next_append(
     let Some(request) = inbound.message().await? else {
         return Ok(None);
     };
-    let core = core
-        .upgrade()
-        .ok_or_else(|| Status::unavailable("the node is stopping"))?;
+    let core = core.upgrade().ok_or_else(|| Status::unavailable("the node is stopping"))?;
     let from = match *sender {
         Some(from) => from,
         None => check_receiver(&core, request.route.as_ref())?.from,
@@ -353,11 +321,7 @@ async fn wait_for_apply(core: &RaftGroup) -> Result<(), Status> {
     let committed = core.log_store.committed().map_or(0, |at| at.index);
     let has_room =
         applied.wait_for(|at| sizes.bytes_after(at.index) <= sizes.bytes_after(committed) + UNAPPLIED_BYTES_MAX);
-    match core
-        .stop
-        .run_until_cancelled(tokio::time::timeout(CALL_TIMEOUT, has_room))
-        .await
-    {
+    match core.stop.run_until_cancelled(tokio::time::timeout(CALL_TIMEOUT, has_room)).await {
         Some(Ok(Ok(_))) => Ok(()),
         _ => Err(Status::unavailable("earlier entries are not applied yet")),
     }
@@ -376,24 +340,13 @@ async fn receive_snapshot(
     let own = core.raft.server_metrics().borrow_watched().vote;
     if own > vote {
         // An old leader learns of the newer vote before it sends the whole snapshot.
-        return Ok(SnapshotReply {
-            ballot: Some(wire::encode_ballot(&own)),
-        });
+        return Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&own)) });
     }
     let manifest = snapshot::decode_manifest(&head)?;
     let meta = to_snapshot_meta(&manifest.applied).map_err(Status::invalid_argument)?;
     tracing::info!(node = core.node, snapshot = %manifest.id, bytes = manifest.total_bytes(), "receiving a snapshot");
     let received = snapshot::receive(&core.snapshots, manifest, inbound).await?;
-    let snapshot = Snapshot {
-        meta,
-        snapshot: SnapshotData::Received(received),
-    };
-    let response = core
-        .raft
-        .install_full_snapshot(vote, snapshot)
-        .await
-        .map_err(|e| fatal_status(&e))?;
-    Ok(SnapshotReply {
-        ballot: Some(wire::encode_ballot(&response.vote)),
-    })
+    let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(received) };
+    let response = core.raft.install_full_snapshot(vote, snapshot).await.map_err(|e| fatal_status(&e))?;
+    Ok(SnapshotReply { ballot: Some(wire::encode_ballot(&response.vote)) })
 }

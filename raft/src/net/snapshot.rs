@@ -98,16 +98,9 @@ async fn send_parts(
                 .map_err(|e| SendPartsError::Read(e.to_string()))?
                 .map_err(|e| SendPartsError::Read(e.to_string()))?;
             if data.is_empty() {
-                return Err(SendPartsError::Read(format!(
-                    "{} ends at {offset} instead of {}",
-                    file.name, file.size
-                )));
+                return Err(SendPartsError::Read(format!("{} ends at {offset} instead of {}", file.name, file.size)));
             }
-            let chunk = SnapshotChunk {
-                file: number,
-                offset,
-                data: data.clone(),
-            };
+            let chunk = SnapshotChunk { file: number, offset, data: data.clone() };
             offset += data.len() as u64;
             pace.wait(data.len()).await;
             put(Part::Chunk(chunk)).await?;
@@ -120,10 +113,7 @@ async fn send_parts(
 pub(crate) fn decode_manifest(head: &SnapshotHead) -> Result<Manifest, Status> {
     let manifest = Manifest::decode(&head.manifest).map_err(|e| Status::invalid_argument(format!("manifest: {e}")))?;
     if manifest.files.len() > FILES_MAX {
-        return Err(Status::invalid_argument(format!(
-            "{} files exceed {FILES_MAX}",
-            manifest.files.len()
-        )));
+        return Err(Status::invalid_argument(format!("{} files exceed {FILES_MAX}", manifest.files.len())));
     }
     Ok(manifest)
 }

@@ -28,10 +28,7 @@ fn missing_field_error(what: &'static str) -> Status {
 }
 
 pub(crate) fn encode_log_id(id: &LogId) -> peer::Position {
-    peer::Position {
-        term: log_id_term(id),
-        index: id.index(),
-    }
+    peer::Position { term: log_id_term(id), index: id.index() }
 }
 
 pub(crate) fn decode_log_id(position: &peer::Position) -> LogId {
@@ -39,18 +36,12 @@ pub(crate) fn decode_log_id(position: &peer::Position) -> LogId {
 }
 
 pub(crate) fn encode_accepted_log_id(last: Option<&LogId>) -> peer::Accepted {
-    peer::Accepted {
-        last: last.map(encode_log_id),
-    }
+    peer::Accepted { last: last.map(encode_log_id) }
 }
 
 pub(crate) fn encode_ballot(vote: &Vote) -> peer::Ballot {
     let leader = vote.leader_id();
-    peer::Ballot {
-        term: leader.term,
-        node: leader.voted_for,
-        committed: vote.is_committed(),
-    }
+    peer::Ballot { term: leader.term, node: leader.voted_for, committed: vote.is_committed() }
 }
 
 pub(crate) fn decode_ballot(ballot: Option<&peer::Ballot>) -> Result<Vote, Status> {
@@ -74,23 +65,15 @@ pub(crate) fn encode_append_request(
 /// Decodes an append. Its entries must follow `previous` without a gap, or openraft would stop the node.
 pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     if request.entries.len() > APPEND_ENTRIES_MAX {
-        return Err(Status::invalid_argument(format!(
-            "{} entries exceed {APPEND_ENTRIES_MAX}",
-            request.entries.len()
-        )));
+        return Err(Status::invalid_argument(format!("{} entries exceed {APPEND_ENTRIES_MAX}", request.entries.len())));
     }
     let vote = decode_ballot(request.ballot.as_ref())?;
     if !vote.is_committed() {
-        return Err(Status::invalid_argument(
-            "only a leader appends: the ballot is not committed",
-        ));
+        return Err(Status::invalid_argument("only a leader appends: the ballot is not committed"));
     }
     let prev_log_id = request.previous.as_ref().map(decode_log_id);
     let mut next = match &prev_log_id {
-        Some(previous) => previous
-            .index()
-            .checked_add(1)
-            .ok_or_else(|| Status::invalid_argument("index overflow"))?,
+        Some(previous) => previous.index().checked_add(1).ok_or_else(|| Status::invalid_argument("index overflow"))?,
         None => 0,
     };
     let mut term = prev_log_id.as_ref().map_or(0, log_id_term);
@@ -99,23 +82,14 @@ pub(crate) fn decode_append_request(request: peer::AppendRequest) -> Result<Appe
         let entry = decode_entry(record).map_err(|e| Status::invalid_argument(format!("entry {next}: {e}")))?;
         let at = entry.id();
         if at.index() != next || log_id_term(&at) < term || log_id_term(&at) > vote.leader_id().term {
-            return Err(Status::invalid_argument(format!(
-                "entry {at} is invalid at index {next} for leader {vote}"
-            )));
+            return Err(Status::invalid_argument(format!("entry {at} is invalid at index {next} for leader {vote}")));
         }
         term = log_id_term(&at);
-        next = next
-            .checked_add(1)
-            .ok_or_else(|| Status::invalid_argument("index overflow"))?;
+        next = next.checked_add(1).ok_or_else(|| Status::invalid_argument("index overflow"))?;
         entries.push(entry);
     }
     let leader_commit = request.committed.as_ref().map(decode_log_id);
-    Ok(AppendEntriesRequest {
-        vote,
-        prev_log_id,
-        entries,
-        leader_commit,
-    })
+    Ok(AppendEntriesRequest { vote, prev_log_id, entries, leader_commit })
 }
 
 pub(crate) fn encode_append_reply(result: &StreamAppendResult) -> peer::AppendReply {
@@ -146,9 +120,7 @@ pub(crate) fn decode_append_reply(
         }
         Outcome::Conflict(at) => match previous {
             Some(log_id) if log_id == decode_log_id(&at) => Ok(Err(AppendError::Conflict { log_id, hint: None })),
-            _ => Err(Status::invalid_argument(
-                "the conflict is not at the requested position",
-            )),
+            _ => Err(Status::invalid_argument("the conflict is not at the requested position")),
         },
         Outcome::Higher(higher) => Ok(Err(AppendError::HigherVote(decode_ballot(Some(&higher))?))),
     }
@@ -167,9 +139,7 @@ pub(crate) fn decode_vote_request(request: &peer::VoteRequest) -> Result<VoteReq
     let vote = decode_ballot(request.ballot.as_ref())?;
     let from = request.route.as_ref().map_or(0, |route| route.from);
     if vote.leader_id().voted_for != from || vote.is_committed() {
-        return Err(Status::invalid_argument(
-            "a candidate must ask for itself, with an uncommitted ballot",
-        ));
+        return Err(Status::invalid_argument("a candidate must ask for itself, with an uncommitted ballot"));
     }
     Ok(VoteRequest::new(vote, request.last.as_ref().map(decode_log_id)))
 }
@@ -183,11 +153,7 @@ pub(crate) fn encode_vote_reply(response: &VoteResponse<TypeConfig>) -> peer::Vo
 }
 
 pub(crate) fn decode_vote_reply(reply: &peer::VoteReply) -> Result<VoteResponse<TypeConfig>, Status> {
-    Ok(VoteResponse::new(
-        decode_ballot(reply.ballot.as_ref())?,
-        reply.last.as_ref().map(decode_log_id),
-        reply.granted,
-    ))
+    Ok(VoteResponse::new(decode_ballot(reply.ballot.as_ref())?, reply.last.as_ref().map(decode_log_id), reply.granted))
 }
 
 pub(crate) fn encode_transfer_request(
@@ -206,11 +172,7 @@ pub(crate) fn decode_transfer_request(
     request: &peer::TransferLeaderRequest,
 ) -> Result<TransferLeaderRequest<TypeConfig>, Status> {
     let from = decode_ballot(request.from.as_ref())?;
-    Ok(TransferLeaderRequest::new(
-        from,
-        request.to,
-        request.last.as_ref().map(decode_log_id),
-    ))
+    Ok(TransferLeaderRequest::new(from, request.to, request.last.as_ref().map(decode_log_id)))
 }
 
 pub(crate) fn encode_transfer_reply(result: &TransferLeaderResult) -> peer::TransferLeaderReply {
@@ -234,17 +196,11 @@ pub(crate) fn decode_transfer_reply(
         Outcome::Accepted(_) => Ok(()),
         Outcome::Changed(actual) => {
             let expected = *request.from_leader();
-            Err(TransferLeaderError::VoteChanged {
-                expected,
-                actual: decode_ballot(Some(&actual))?,
-            })
+            Err(TransferLeaderError::VoteChanged { expected, actual: decode_ballot(Some(&actual))? })
         }
         Outcome::Behind(peer::Accepted { last }) => {
             let expected = request.last_log_id().copied();
-            Err(TransferLeaderError::LogNotFlushed {
-                expected,
-                actual: last.as_ref().map(decode_log_id),
-            })
+            Err(TransferLeaderError::LogNotFlushed { expected, actual: last.as_ref().map(decode_log_id) })
         }
     })
 }
@@ -263,11 +219,7 @@ mod tests {
     fn request(previous: Option<(u64, u64)>, entries: &[(u64, u64)]) -> peer::AppendRequest {
         peer::AppendRequest {
             route: None,
-            ballot: Some(peer::Ballot {
-                term: 3,
-                node: 9,
-                committed: true,
-            }),
+            ballot: Some(peer::Ballot { term: 3, node: 9, committed: true }),
             previous: previous.map(|(term, index)| peer::Position { term, index }),
             committed: None,
             entries: entries.iter().map(|(term, index)| entry(*term, *index)).collect(),
@@ -280,10 +232,7 @@ mod tests {
         let read = decode_append_request(wire.clone()).unwrap();
         assert_eq!(encode_append_request(None, &read), wire);
         let first = request(None, &[(0, 0)]);
-        assert_eq!(
-            encode_append_request(None, &decode_append_request(first.clone()).unwrap()),
-            first
-        );
+        assert_eq!(encode_append_request(None, &decode_append_request(first.clone()).unwrap()), first);
     }
 
     #[test]
@@ -293,31 +242,18 @@ mod tests {
             ("no start", request(None, &[(1, 3)])),
             ("terms that fall", request(Some((2, 4)), &[(1, 5)])),
             ("a term after the leader's", request(Some((1, 4)), &[(4, 5)])),
-            (
-                "no ballot",
-                peer::AppendRequest {
-                    ballot: None,
-                    ..request(None, &[])
-                },
-            ),
+            ("no ballot", peer::AppendRequest { ballot: None, ..request(None, &[]) }),
             ("overflow", request(Some((1, u64::MAX)), &[])),
             (
                 "a candidate",
                 peer::AppendRequest {
-                    ballot: Some(peer::Ballot {
-                        term: 3,
-                        node: 9,
-                        committed: false,
-                    }),
+                    ballot: Some(peer::Ballot { term: 3, node: 9, committed: false }),
                     ..request(None, &[])
                 },
             ),
             (
                 "nonsense",
-                peer::AppendRequest {
-                    entries: vec![bytes::Bytes::from_static(b"abc")],
-                    ..request(None, &[])
-                },
+                peer::AppendRequest { entries: vec![bytes::Bytes::from_static(b"abc")], ..request(None, &[]) },
             ),
         ] {
             assert!(decode_append_request(bad).is_err(), "{why}");

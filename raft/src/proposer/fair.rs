@@ -53,12 +53,7 @@ struct Flow {
 
 impl<K, T> Default for FairQueue<K, T> {
     fn default() -> Self {
-        Self {
-            waiting: BTreeMap::new(),
-            flows: HashMap::new(),
-            virtual_time: 0,
-            sequence: 0,
-        }
+        Self { waiting: BTreeMap::new(), flows: HashMap::new(), virtual_time: 0, sequence: 0 }
     }
 }
 
@@ -81,11 +76,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
         entry.finish = start + cost;
         entry.waiting += cost;
         self.sequence += 1;
-        let place = QueuePosition {
-            start,
-            is_busy,
-            sequence: self.sequence,
-        };
+        let place = QueuePosition { start, is_busy, sequence: self.sequence };
         self.waiting.insert(place, QueuedItem { flow, cost, value });
         Ticket(place)
     }
@@ -137,8 +128,7 @@ impl<K: Copy + Eq + Hash, T> FairQueue<K, T> {
     /// Forgets idle flows that have had no more than their share; if too many remain, all idle flows.
     fn evict_idle_flows(&mut self) {
         let virtual_time = self.virtual_time;
-        self.flows
-            .retain(|_, flow| flow.waiting > 0 || flow.finish > virtual_time);
+        self.flows.retain(|_, flow| flow.waiting > 0 || flow.finish > virtual_time);
         if self.flows.len() > self.flows_max() {
             self.flows.retain(|_, flow| flow.waiting > 0);
         }
@@ -177,11 +167,7 @@ mod tests {
         }
         (0..10).for_each(|value| assert_eq!(queue.pop(), Some(value)));
         queue.push('b', 1, 1000);
-        assert_eq!(
-            (queue.pop(), queue.pop()),
-            (Some(1000), Some(10)),
-            "b has had nothing yet"
-        );
+        assert_eq!((queue.pop(), queue.pop()), (Some(1000), Some(10)), "b has had nothing yet");
     }
 
     #[test]

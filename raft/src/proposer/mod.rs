@@ -63,11 +63,7 @@ pub(crate) async fn propose(
     items: Vec<CommandWithOrigin>,
 ) -> Vec<ProposeResult> {
     if !core.is_leader() {
-        let error = if core.stop.is_cancelled() {
-            ProposeError::Stopped
-        } else {
-            not_leader_error(core)
-        };
+        let error = if core.stop.is_cancelled() { ProposeError::Stopped } else { not_leader_error(core) };
         return vec![Err(error); items.len()];
     }
     let deadline = tokio::time::Instant::now() + Duration::from_millis(core.options.propose_timeout_ms);
@@ -89,10 +85,8 @@ pub(crate) async fn propose(
                 Ok(Err(_)) => answers.extend(unknown_outcome_errors(core, items, "the replica stopped")),
                 Err(_) if core.queue.withdraw(lane, ticket) => {
                     core.board.counters.overloaded.add(1);
-                    let error = ProposeError::Overloaded {
-                        waiting: core.queue.queued_items(),
-                        retry_after_ms: RETRY_AFTER_MS,
-                    };
+                    let error =
+                        ProposeError::Overloaded { waiting: core.queue.queued_items(), retry_after_ms: RETRY_AFTER_MS };
                     answers.extend(std::iter::repeat_n(Err(error), items));
                 }
                 Err(_) => answers.extend(unknown_outcome_errors(core, items, "no quorum answered in time")),
@@ -130,13 +124,7 @@ fn split_into_parts(items: Vec<CommandWithOrigin>, part_items_max: usize) -> Vec
 fn enqueue(core: &RaftGroup, lane: ProposalSource, (items, bytes): (Vec<EncodedItem>, usize)) -> ProposalPartState {
     let count = items.len();
     if bytes > COMMAND_BYTES_MAX {
-        return ProposalPartState::Refused(
-            count,
-            ProposeError::TooLarge {
-                bytes,
-                bytes_max: COMMAND_BYTES_MAX,
-            },
-        );
+        return ProposalPartState::Refused(count, ProposeError::TooLarge { bytes, bytes_max: COMMAND_BYTES_MAX });
     }
     let (reply, answer) = oneshot::channel();
     match core.queue.push(lane, Proposal { items, bytes, reply }) {
@@ -153,12 +141,7 @@ fn enqueue(core: &RaftGroup, lane: ProposalSource, (items, bytes): (Vec<EncodedI
 
 fn unknown_outcome_errors(core: &RaftGroup, items: usize, reason: &str) -> impl Iterator<Item = ProposeResult> + use<> {
     core.board.counters.unknown.add(items);
-    std::iter::repeat_n(
-        Err(ProposeError::Unknown {
-            reason: reason.to_owned(),
-        }),
-        items,
-    )
+    std::iter::repeat_n(Err(ProposeError::Unknown { reason: reason.to_owned() }), items)
 }
 
 fn not_leader_error(core: &RaftGroup) -> ProposeError {
@@ -244,11 +227,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
         }
     });
     // Only the leader of this exact term may append the entry, as it contains the leader's timestamp and term.
-    let write = core
-        .raft
-        .write(commands)
-        .with_leader(leader.to_committed_leader_id())
-        .responder(answered);
+    let write = core.raft.write(commands).with_leader(leader.to_committed_leader_id()).responder(answered);
     if let Err(e) = write.await {
         tracing::debug!(error = %e, "entry not proposed");
     }
@@ -287,10 +266,8 @@ fn answer_callers(
     }
     let mut replies = replies.into_iter();
     for (items, reply) in callers {
-        let answers = replies
-            .by_ref()
-            .take(items)
-            .map(|reply: Result<Reply, Rejection>| reply.map_err(ProposeError::from));
+        let answers =
+            replies.by_ref().take(items).map(|reply: Result<Reply, Rejection>| reply.map_err(ProposeError::from));
         // The caller may have given up.
         let _ = reply.send(answers.collect());
     }
@@ -301,9 +278,7 @@ fn answer_with_unknown_outcome(
     callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
     reason: &str,
 ) {
-    let error = ProposeError::Unknown {
-        reason: reason.to_owned(),
-    };
+    let error = ProposeError::Unknown { reason: reason.to_owned() };
     counters.unknown.add(callers.iter().map(|(items, _)| items).sum());
     refuse_callers(callers, &error);
 }

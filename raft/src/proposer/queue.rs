@@ -99,10 +99,7 @@ impl Queue {
         let greedy = matches!(lane, ProposalSource::Client(_)) && queue.proposals.queued_cost(origin) > room as u64;
         // An empty queue accepts anything; otherwise a proposal above the limit could never be proposed.
         if (full || greedy) && !queue.proposals.is_empty() {
-            return Err(ProposeError::Overloaded {
-                waiting: queue.items,
-                retry_after_ms: RETRY_AFTER_MS,
-            });
+            return Err(ProposeError::Overloaded { waiting: queue.items, retry_after_ms: RETRY_AFTER_MS });
         }
         (queue.items, queue.bytes) = (items, bytes);
         Ok(queue.proposals.push(origin, proposal.cost(), proposal))
@@ -163,15 +160,11 @@ impl Queue {
         }
         let share = if lanes.clients.proposals.is_empty() { 0 } else { 1 };
         let room = |of: usize| of - of / CLIENT_SHARE_DIVISOR * share;
-        lanes
-            .internal
-            .move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
+        lanes.internal.move_fitting_proposals_to_group(&mut group, room(ENTRY_COMMANDS_MAX), room(ENTRY_BYTES_MAX));
         let had_clients = lanes.take_client_commands(&mut group, self.in_flight_max);
         // Without this, a proposal larger than the clients' share would never be taken.
         lanes.clients_first = had_clients && group.client_items == 0;
-        lanes
-            .internal
-            .move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
+        lanes.internal.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
         if !group.items.is_empty() && lanes.internal.items + lanes.clients.items > 0 {
             // For the commands that did not fit.
             self.wake.notify_one();
@@ -226,8 +219,7 @@ impl SourceQueues {
         }
         let before = group.items.len();
         let items_max = ENTRY_COMMANDS_MAX.min(before.saturating_add(window));
-        self.clients
-            .move_fitting_proposals_to_group(group, items_max, ENTRY_BYTES_MAX);
+        self.clients.move_fitting_proposals_to_group(group, items_max, ENTRY_BYTES_MAX);
         let taken = group.items.len() - before;
         group.client_items += taken;
         self.in_flight += taken;
@@ -406,9 +398,7 @@ mod tests {
     fn clients_and_leader_do_not_starve_each_other() {
         let queue = queue(usize::MAX);
         let clients: Vec<_> = (0..2000).map(|_| push(&queue, CLIENT, 1, 10).unwrap()).collect();
-        let internal: Vec<_> = (0..2000)
-            .map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap())
-            .collect();
+        let internal: Vec<_> = (0..2000).map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap()).collect();
         let group = queue.take_group();
         assert_eq!(group.items.len(), ENTRY_COMMANDS_MAX);
         let lanes = queue.lanes.lock();
@@ -431,10 +421,7 @@ mod tests {
     fn full_client_queue_does_not_block_leader_commands() {
         let queue = queue(10);
         let waiting = push(&queue, CLIENT, 10, 10).unwrap();
-        assert!(matches!(
-            push(&queue, CLIENT, 1, 1),
-            Err(ProposeError::Overloaded { waiting: 10, .. })
-        ));
+        assert!(matches!(push(&queue, CLIENT, 1, 1), Err(ProposeError::Overloaded { waiting: 10, .. })));
         assert!(push(&queue, ProposalSource::Internal, 1, 1).is_ok());
         drop(waiting);
     }
@@ -451,10 +438,7 @@ mod tests {
     }
 
     fn queue_with_in_flight_max(in_flight_max: usize) -> Queue {
-        Queue {
-            in_flight_max,
-            ..queue(usize::MAX)
-        }
+        Queue { in_flight_max, ..queue(usize::MAX) }
     }
 
     #[test]
@@ -504,26 +488,14 @@ mod tests {
         let mut sparse: Vec<_> = (0..2).map(|_| push(&queue, other, 1, 10).unwrap()).collect();
         let group = queue.take_group();
         assert_eq!((group.items.len(), group.client_items), (1, 0));
-        assert_eq!(
-            queue.lanes.lock().in_flight,
-            10,
-            "the limit of the flood stays the same"
-        );
+        assert_eq!(queue.lanes.lock().in_flight, 10, "the limit of the flood stays the same");
         for (_, reply) in group.callers {
             assert!(reply.send(Vec::new()).is_ok());
         }
         assert!(sparse[0].try_recv().is_ok());
-        assert!(
-            queue.take_group().items.is_empty(),
-            "its second command waits for its turn"
-        );
-        let large = push(
-            &queue,
-            ProposalSource::Client(CommandOrigin(3)),
-            LOW_TRAFFIC_CLIENT_COMMANDS_MAX + 1,
-            10,
-        )
-        .unwrap();
+        assert!(queue.take_group().items.is_empty(), "its second command waits for its turn");
+        let large =
+            push(&queue, ProposalSource::Client(CommandOrigin(3)), LOW_TRAFFIC_CLIENT_COMMANDS_MAX + 1, 10).unwrap();
         assert!(queue.take_group().items.is_empty(), "so do many commands at once");
         drop((flood, sparse, large));
     }
@@ -532,9 +504,7 @@ mod tests {
     fn large_client_proposal_is_not_starved_by_the_leader() {
         let queue = queue(usize::MAX);
         let large = push(&queue, CLIENT, ENTRY_COMMANDS_MAX, 10).unwrap();
-        let internal: Vec<_> = (0..4000)
-            .map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap())
-            .collect();
+        let internal: Vec<_> = (0..4000).map(|_| push(&queue, ProposalSource::Internal, 1, 10).unwrap()).collect();
         assert_eq!(queue.take_group().client_items, 0, "it exceeds the clients' share");
         assert_eq!(queue.take_group().client_items, ENTRY_COMMANDS_MAX, "so it goes next");
         drop((large, internal));

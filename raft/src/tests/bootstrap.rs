@@ -22,17 +22,9 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         cluster.start(order[2]).await;
         cluster.start(order[0]).await;
         cluster.wait_bootstrapped().await;
-        let results: Vec<_> = cluster
-            .nodes
-            .iter()
-            .map(|n| n.replica().watch_bootstrap_state().borrow().clone())
-            .collect();
-        assert!(
-            results
-                .iter()
-                .all(|f| matches!(f, BootstrapState::Done { .. }) && *f == results[0]),
-            "{results:?}"
-        );
+        let results: Vec<_> =
+            cluster.nodes.iter().map(|n| n.replica().watch_bootstrap_state().borrow().clone()).collect();
+        assert!(results.iter().all(|f| matches!(f, BootstrapState::Done { .. }) && *f == results[0]), "{results:?}");
         for node in 0..3 {
             let members = cluster.replica(node).members();
             assert_eq!(members.iter().filter(|m| m.voter).count(), 3);
@@ -40,9 +32,7 @@ async fn bootstrap_works_in_any_order_and_across_restarts() {
         }
         // Once a node has data, its list of initial members is ignored.
         for node in 0..3 {
-            cluster.nodes[node]
-                .start(|options| options.initial_cluster = vec!["nowhere.invalid:1".to_owned()])
-                .await;
+            cluster.nodes[node].start(|options| options.initial_cluster = vec!["nowhere.invalid:1".to_owned()]).await;
         }
         cluster.wait_bootstrapped().await;
         cluster.stop_all().await;
@@ -87,10 +77,7 @@ async fn member_that_lost_its_folder_must_join() {
     cluster.nodes[lost].dir = tempfile::tempdir().unwrap();
     let replica = cluster.start(lost).await;
     let refused = replica.wait_bootstrapped(TEST_TIMEOUT).await;
-    assert!(
-        matches!(&refused, Err(RaftError::Bootstrap(why)) if why.contains("join")),
-        "{refused:?}"
-    );
+    assert!(matches!(&refused, Err(RaftError::Bootstrap(why)) if why.contains("join")), "{refused:?}");
     submit_one(cluster.replica(leader)).await.unwrap();
     drop(replica);
     cluster.stop_all().await;
@@ -104,9 +91,7 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
     let mut other = Node::new();
     let others = other.address.to_string();
     let list = vec![others.clone()];
-    let theirs = other
-        .start(|options| options.initial_cluster = vec![others.clone(), address.to_string()])
-        .await;
+    let theirs = other.start(|options| options.initial_cluster = vec![others.clone(), address.to_string()]).await;
     let replica = alone.start(|options| options.initial_cluster = list).await;
     let bootstrap = replica.watch_bootstrap_state();
     let waits = |f: &BootstrapState| matches!(f, BootstrapState::Waiting { waiting } if waiting.iter().any(|w| w.contains("other initial members")));
@@ -116,21 +101,14 @@ async fn invalid_or_missing_initial_members_do_not_bootstrap() {
     other.stop().await;
 
     let empty = alone.start(|_| {}).await;
-    assert!(matches!(
-        empty.wait_bootstrapped(TEST_TIMEOUT).await,
-        Err(RaftError::Bootstrap(_))
-    ));
+    assert!(matches!(empty.wait_bootstrapped(TEST_TIMEOUT).await, Err(RaftError::Bootstrap(_))));
     drop(empty);
     alone.stop().await;
 }
 
 /// Prepares the data folders as after a crash of all nodes: `agreed` of them had stored the agreement, `belong` had adopted the cluster id.
 fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun: bool) {
-    let folders: Vec<DataDir> = cluster
-        .nodes
-        .iter()
-        .map(|n| DataDir::open(n.dir.path()).unwrap())
-        .collect();
+    let folders: Vec<DataDir> = cluster.nodes.iter().map(|n| DataDir::open(n.dir.path()).unwrap()).collect();
     let addresses = |n: &Node| MemberInfo {
         peer_address: n.address.to_string(),
         client_address: "somewhere:7400".to_owned(),
@@ -138,9 +116,8 @@ fn crash_during_bootstrap(cluster: &Cluster, agreed: usize, belong: usize, begun
         ..MemberInfo::default()
     };
     let nodes = cluster.nodes.iter().zip(&folders);
-    let member_addresses: BTreeMap<u64, MemberInfo> = nodes
-        .map(|(n, folder)| (folder.identity().node.0, addresses(n)))
-        .collect();
+    let member_addresses: BTreeMap<u64, MemberInfo> =
+        nodes.map(|(n, folder)| (folder.identity().node.0, addresses(n))).collect();
     let mut agreement = BootstrapAgreement::new(member_addresses);
     agreement.begun = begun;
     for folder in &folders[..agreed] {

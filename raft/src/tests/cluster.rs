@@ -84,11 +84,7 @@ async fn leader_failure_neither_loses_nor_repeats_commands() {
         acknowledged.extend(submit_many(&replica, 20).await);
         drop(replica);
         cluster.stop(leader).await;
-        assert_eq!(
-            submit_until_done(&cluster, key).await,
-            first,
-            "the answer is remembered by the next leader"
-        );
+        assert_eq!(submit_until_done(&cluster, key).await, first, "the answer is remembered by the next leader");
         cluster.start(leader).await;
     }
     cluster.wait_bootstrapped().await;
@@ -132,13 +128,7 @@ async fn no_command_succeeds_without_quorum() {
     }
     let replica = cluster.replica(leader).clone();
     let answer = propose_one(&replica, submit_item(new_request_key(), 10)).await;
-    assert!(
-        matches!(
-            answer,
-            Err(ProposeError::Unknown { .. } | ProposeError::NotLeader { .. })
-        ),
-        "{answer:?}"
-    );
+    assert!(matches!(answer, Err(ProposeError::Unknown { .. } | ProposeError::NotLeader { .. })), "{answer:?}");
     assert!(replica.read_barrier().await.is_err());
     drop(replica);
     cluster.stop_all().await;
@@ -172,11 +162,7 @@ async fn leadership_transfer_needs_no_election_timeout() {
     for _ in 0..3 {
         let leader = cluster.leader().await;
         submit_one(cluster.replica(leader)).await.unwrap();
-        cluster
-            .replica(leader)
-            .transfer_leadership(Duration::from_secs(5))
-            .await
-            .unwrap();
+        cluster.replica(leader).transfer_leadership(Duration::from_secs(5)).await.unwrap();
         assert_ne!(cluster.leader().await, leader);
     }
     cluster.stop_all().await;
@@ -236,11 +222,7 @@ async fn lagging_node_catches_up_by_snapshot_under_load() {
 async fn effects_reach_every_node() {
     let mut cluster = Cluster::start_and_bootstrap(3, keep_default_options).await;
     let leader = cluster.leader().await;
-    let mut effects: Vec<_> = cluster
-        .nodes
-        .iter()
-        .map(|node| node.replica().subscribe_to_effects())
-        .collect();
+    let mut effects: Vec<_> = cluster.nodes.iter().map(|node| node.replica().subscribe_to_effects()).collect();
     let task = submit_one(cluster.replica(leader)).await.unwrap();
     for effects in &mut effects {
         wait_or_panic("the hint", async {

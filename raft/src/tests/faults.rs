@@ -46,12 +46,7 @@ async fn misrouted_messages_are_refused() {
     let replica = cluster.replica(0).clone();
     let node = replica.node().0;
     let name = replica.core().peers.cluster().unwrap().to_vec();
-    let good = peer::Route {
-        cluster: name.into(),
-        from: 5,
-        to: node,
-        group: 0,
-    };
+    let good = peer::Route { cluster: name.into(), from: 5, to: node, group: 0 };
     let sender = identity(&CLUSTER_KEY, &NodeKey::generate().unwrap(), 5);
     let mut client = client_with_identity(sender, cluster.nodes[0].address);
     let ballot = |term, node, committed| Some(peer::Ballot { term, node, committed });
@@ -68,56 +63,27 @@ async fn misrouted_messages_are_refused() {
         altered(|route| route.from = route.to),
     ] {
         let assert_refused = |status: Status| assert_eq!(status.code(), Code::FailedPrecondition, "{bad:?}");
-        let request = peer::VoteRequest {
-            route: bad.clone(),
-            ballot: ballot(1, 5, false),
-            last: None,
-            transfer: false,
-        };
+        let request =
+            peer::VoteRequest { route: bad.clone(), ballot: ballot(1, 5, false), last: None, transfer: false };
         assert_refused(client.pre_vote(request.clone()).await.unwrap_err());
         assert_refused(client.vote(request).await.unwrap_err());
-        let append = peer::AppendRequest {
-            route: bad.clone(),
-            ..Default::default()
-        };
+        let append = peer::AppendRequest { route: bad.clone(), ..Default::default() };
         assert_refused(client.append(append.clone()).await.unwrap_err());
-        let mut replies = client
-            .append_stream(tokio_stream::iter([append]))
-            .await
-            .unwrap()
-            .into_inner();
+        let mut replies = client.append_stream(tokio_stream::iter([append])).await.unwrap().into_inner();
         assert_refused(replies.message().await.unwrap_err());
-        let head = peer::SnapshotHead {
-            route: bad.clone(),
-            ..Default::default()
-        };
-        let part = peer::SnapshotPart {
-            part: Some(peer::snapshot_part::Part::Head(head)),
-        };
+        let head = peer::SnapshotHead { route: bad.clone(), ..Default::default() };
+        let part = peer::SnapshotPart { part: Some(peer::snapshot_part::Part::Head(head)) };
         assert_refused(client.snapshot(tokio_stream::iter([part])).await.unwrap_err());
         let read = peer::ReadIndexRequest { route: bad.clone() };
         assert_refused(client.read_index(read).await.unwrap_err());
     }
     // A valid route with invalid content is refused, and the node keeps running.
     let entries = vec![bytes::Bytes::from_static(b"no record")];
-    let append = peer::AppendRequest {
-        route: Some(good.clone()),
-        ballot: ballot(1, 5, true),
-        entries,
-        ..Default::default()
-    };
+    let append =
+        peer::AppendRequest { route: Some(good.clone()), ballot: ballot(1, 5, true), entries, ..Default::default() };
     assert_eq!(client.append(append).await.unwrap_err().code(), Code::InvalidArgument);
-    let vote = peer::VoteRequest {
-        route: Some(good),
-        ballot: ballot(9, 6, false),
-        last: None,
-        transfer: false,
-    };
-    assert_eq!(
-        client.vote(vote).await.unwrap_err().code(),
-        Code::InvalidArgument,
-        "a candidate asks for itself"
-    );
+    let vote = peer::VoteRequest { route: Some(good), ballot: ballot(9, 6, false), last: None, transfer: false };
+    assert_eq!(client.vote(vote).await.unwrap_err().code(), Code::InvalidArgument, "a candidate asks for itself");
     assert!(replica.metrics().peer_refused >= 5 * 6);
     submit_one(&replica).await.unwrap();
     drop((client, replica));
@@ -175,11 +141,7 @@ async fn follower_with_restored_log_does_not_affect_others() {
     };
     wait_until("the leader to take it for gone", || reached(&cluster) == 2).await;
     submit_one(cluster.replica(leader)).await.unwrap();
-    assert_eq!(
-        cluster.replica(leader).metrics().term,
-        before,
-        "the leader did not change"
-    );
+    assert_eq!(cluster.replica(leader).metrics().term, before, "the leader did not change");
     assert!(cluster.nodes[leader].fatal.borrow().is_empty());
     cluster.stop_all().await;
 }
@@ -207,9 +169,7 @@ async fn follower_that_cannot_apply_takes_a_bounded_part_of_the_log() {
         options.join = vec![cluster.nodes[0].address.to_string()];
         // Entries of this size are applied on a blocking thread.
         options.apply = |view, at, entry| {
-            drop(futures::executor::block_on(tokio::task::unconstrained(
-                APPLY_GATE.lock(),
-            )));
+            drop(futures::executor::block_on(tokio::task::unconstrained(APPLY_GATE.lock())));
             sched_core::apply::apply_entry(view, at, entry)
         };
     };
@@ -218,9 +178,7 @@ async fn follower_that_cannot_apply_takes_a_bounded_part_of_the_log() {
 
     let gate = APPLY_GATE.lock().await;
     for _ in 0..4 * UNAPPLIED_BYTES_MAX / TASK_BYTES as u64 {
-        propose_one(&leader, submit_item(new_request_key(), TASK_BYTES))
-            .await
-            .unwrap();
+        propose_one(&leader, submit_item(new_request_key(), TASK_BYTES)).await.unwrap();
     }
     let taken = follower.core().log.sizes().bytes_after(0);
     drop(gate);

@@ -35,10 +35,7 @@ async fn joined_node_replaces_a_voter() {
     assert!(!is_member(&replica, old));
     cluster.stop(leaves).await;
     submit_one(&replica).await.unwrap();
-    assert!(
-        matches!(replica.remove(old).await, Err(RaftError::Membership(_))),
-        "it is already removed"
-    );
+    assert!(matches!(replica.remove(old).await, Err(RaftError::Membership(_))), "it is already removed");
     let stranger = replica.change_voters(vec![NodeId(77)]).await;
     assert!(matches!(stranger, Err(RaftError::Membership(_))), "{stranger:?}");
     drop((joined, replica));
@@ -56,10 +53,7 @@ async fn add_learner_verifies_the_address() {
     let (silent, address) = bind();
     let nobody = replica.add_learner(NodeId(4711), address.to_string()).await;
     assert!(matches!(nobody, Err(RaftError::Membership(_))), "{nobody:?}");
-    assert!(matches!(
-        replica.add_learner(NodeId(1), "no address".to_owned()).await,
-        Err(RaftError::Option { .. })
-    ));
+    assert!(matches!(replica.add_learner(NodeId(1), "no address".to_owned()).await, Err(RaftError::Option { .. })));
     drop((silent, replica));
     cluster.stop_all().await;
 }
@@ -79,11 +73,7 @@ async fn restarted_node_updates_its_address_in_membership() {
     wait_or_panic("the new address in the membership", async {
         let mut metrics = replica.core().raft.server_metrics();
         use openraft::async_runtime::watch::WatchReceiver;
-        while !replica
-            .members()
-            .iter()
-            .any(|m| m.node == moved.node() && m.peer_address == address.to_string())
-        {
+        while !replica.members().iter().any(|m| m.node == moved.node() && m.peer_address == address.to_string()) {
             metrics.changed().await.unwrap();
         }
     })
@@ -104,11 +94,7 @@ async fn restarted_node_catches_up_only_after_leader_contact() {
     cluster.nodes[follower].listener = Some(bind().0);
     let unreached = cluster.start(follower).await;
     let patience = std::time::Duration::from_secs(1);
-    assert!(
-        tokio::time::timeout(patience, unreached.wait_caught_up())
-            .await
-            .is_err()
-    );
+    assert!(tokio::time::timeout(patience, unreached.wait_caught_up()).await.is_err());
     drop(unreached);
     cluster.stop(follower).await;
     let reached = cluster.start(follower).await;
@@ -125,10 +111,8 @@ async fn restarted_node_knows_whether_members_have_its_new_address() {
     let node = &mut cluster.nodes[0];
     (node.address, node.listener) = (address, Some(listener));
     let moved = cluster.start(0).await;
-    wait_until("the old address from the log; alone, it can tell no leader", || {
-        !moved.is_own_address_published()
-    })
-    .await;
+    wait_until("the old address from the log; alone, it can tell no leader", || !moved.is_own_address_published())
+        .await;
     for node in 1..3 {
         cluster.start(node).await;
     }
@@ -142,11 +126,7 @@ async fn message_from_another_cluster_is_refused_with_short_advice() {
     let mut cluster = Cluster::start_and_bootstrap(1, |_| {}).await;
     let replica = cluster.replica(0).clone();
     let own = replica.core().peers.cluster().unwrap().to_vec();
-    let mut client = replica
-        .core()
-        .peers
-        .dial(&cluster.nodes[0].address.to_string(), None)
-        .unwrap();
+    let mut client = replica.core().peers.dial(&cluster.nodes[0].address.to_string(), None).unwrap();
     let to = replica.node().0;
     for (cluster, to, problem) in [
         (vec![7; 16], to, "07070707070707070707070707070707"),
@@ -155,23 +135,12 @@ async fn message_from_another_cluster_is_refused_with_short_advice() {
         (vec![7; 1 << 20], to, "07070707070707070707070707070707;"),
         (own, to + 1, "this is node"),
     ] {
-        let route = Route {
-            cluster: cluster.into(),
-            from: 4711,
-            to,
-            group: 0,
-        };
-        let request = VoteRequest {
-            route: Some(route),
-            ..VoteRequest::default()
-        };
+        let route = Route { cluster: cluster.into(), from: 4711, to, group: 0 };
+        let request = VoteRequest { route: Some(route), ..VoteRequest::default() };
         let refused = client.vote(request).await.unwrap_err();
         assert_eq!(refused.code(), tonic::Code::FailedPrecondition);
         let why = refused.message();
-        assert!(
-            why.contains(problem) && why.contains("--join") && why.len() < 500,
-            "{why}"
-        );
+        assert!(why.contains(problem) && why.contains("--join") && why.len() < 500, "{why}");
     }
     assert_eq!(replica.metrics().peer_refused, 4);
     drop((client, replica));

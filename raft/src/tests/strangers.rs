@@ -25,12 +25,7 @@ fn client_with_certificate(certificate: Option<&NodeCertificate>, address: Socke
 }
 
 fn route_to(target: &Replica, from: u64) -> Option<Route> {
-    Some(Route {
-        cluster: target.core().peers.cluster().unwrap().to_vec().into(),
-        from,
-        to: target.node().0,
-        group: 0,
-    })
+    Some(Route { cluster: target.core().peers.cluster().unwrap().to_vec().into(), from, to: target.node().0, group: 0 })
 }
 
 fn forged_ballot(node: u64, committed: bool) -> Option<Ballot> {
@@ -39,12 +34,7 @@ fn forged_ballot(node: u64, committed: bool) -> Option<Ballot> {
 }
 
 fn forged_vote(target: &Replica, from: u64) -> VoteRequest {
-    VoteRequest {
-        route: route_to(target, from),
-        ballot: forged_ballot(from, false),
-        last: None,
-        transfer: true,
-    }
+    VoteRequest { route: route_to(target, from), ballot: forged_ballot(from, false), last: None, transfer: true }
 }
 
 /// Sends votes, a snapshot and a new address as node `from`. Returns the answers. Each message has a connection of its own, because the
@@ -52,19 +42,9 @@ fn forged_vote(target: &Replica, from: u64) -> VoteRequest {
 async fn send_forged_messages(connect: impl Fn() -> PeerClient<Channel>, target: &Replica, from: u64) -> Vec<Status> {
     let route = route_to(target, from);
     let vote = forged_vote(target, from);
-    let head = SnapshotHead {
-        route: route.clone(),
-        ballot: forged_ballot(from, true),
-        manifest: bytes::Bytes::new(),
-    };
-    let snapshot = SnapshotPart {
-        part: Some(snapshot_part::Part::Head(head)),
-    };
-    let join = JoinRequest {
-        route,
-        peer_address: "127.0.0.1:1".to_owned(),
-        was_member: false,
-    };
+    let head = SnapshotHead { route: route.clone(), ballot: forged_ballot(from, true), manifest: bytes::Bytes::new() };
+    let snapshot = SnapshotPart { part: Some(snapshot_part::Part::Head(head)) };
+    let join = JoinRequest { route, peer_address: "127.0.0.1:1".to_owned(), was_member: false };
     vec![
         connect().vote(vote.clone()).await.unwrap_err(),
         connect().pre_vote(vote).await.unwrap_err(),
@@ -109,18 +89,8 @@ async fn messages_from_unauthenticated_peers_are_refused() {
             4711,
             "no certificate of this cluster",
         ),
-        (
-            "another member's number",
-            Some(own),
-            number(posed_as),
-            "has the certificate of node",
-        ),
-        (
-            "a certificate for another member",
-            Some(forged),
-            number(posed_as),
-            "the sender's key is",
-        ),
+        ("another member's number", Some(own), number(posed_as), "has the certificate of node"),
+        ("a certificate for another member", Some(forged), number(posed_as), "the sender's key is"),
     ] {
         let connect = || client_with_certificate(certificate.as_ref(), cluster.nodes[leader].address);
         for refused in send_forged_messages(connect, &replica, from).await {
@@ -144,9 +114,8 @@ async fn removed_member_can_only_query_its_membership() {
     let leaves = cluster.follower(leader);
     let replica = cluster.replica(leader).clone();
     let removed = cluster.replica(leaves).node();
-    let certificate = CLUSTER_KEY
-        .issue_node_certificate(&node_key(cluster.nodes[leaves].dir.path()), removed.0)
-        .unwrap();
+    let certificate =
+        CLUSTER_KEY.issue_node_certificate(&node_key(cluster.nodes[leaves].dir.path()), removed.0).unwrap();
     let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
     client.hello(HelloRequest::default()).await.unwrap();
     cluster.stop(leaves).await;
@@ -161,11 +130,7 @@ async fn removed_member_can_only_query_its_membership() {
     let refused = client.vote(vote).await.unwrap_err();
     assert!(refused.message().contains("was removed from the cluster"), "{refused}");
     for was_member in [true, false] {
-        let request = JoinRequest {
-            route: route.clone(),
-            peer_address: "127.0.0.1:1".to_owned(),
-            was_member,
-        };
+        let request = JoinRequest { route: route.clone(), peer_address: "127.0.0.1:1".to_owned(), was_member };
         let mut client = client_with_certificate(Some(&certificate), cluster.nodes[leader].address);
         let answer = client.join(request).await.unwrap().into_inner();
         assert!(matches!(answer.outcome, Some(Outcome::Removed(_))), "{answer:?}");
@@ -184,21 +149,15 @@ async fn removed_member_can_only_query_its_membership() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn members_agree_on_their_keys() {
     let mut cluster = Cluster::start_and_bootstrap(3, |_| {}).await;
-    let expected: BTreeMap<String, _> = cluster
-        .nodes
-        .iter()
-        .map(|node| (node.address.to_string(), node_key(node.dir.path()).hash()))
-        .collect();
+    let expected: BTreeMap<String, _> =
+        cluster.nodes.iter().map(|node| (node.address.to_string(), node_key(node.dir.path()).hash())).collect();
     for node in &cluster.nodes {
         let mut others = expected.clone();
         others.remove(&node.address.to_string());
         assert_eq!(node.replica().peers().into_iter().collect::<BTreeMap<_, _>>(), others);
         for other in &cluster.nodes {
-            let peer = Peer {
-                node: other.replica().node().0,
-                key: node_key(other.dir.path()).hash(),
-                is_certified: false,
-            };
+            let peer =
+                Peer { node: other.replica().node().0, key: node_key(other.dir.path()).hash(), is_certified: false };
             assert!(node.replica().is_member(&peer));
             let number_of_another = Peer { node: 4711, ..peer };
             assert!(!node.replica().is_member(&number_of_another));
@@ -255,17 +214,11 @@ async fn join_token_is_valid_for_only_one_node() {
     for _ in 0..2 {
         let keys = enroll(&address, trusted, &first, "token").await.unwrap();
         let key = ClusterKey::from_pem(&keys[0].1).unwrap();
-        assert_eq!(
-            (keys.len(), keys[0].0, key.fingerprint()),
-            (1, 0, CLUSTER_KEY.fingerprint())
-        );
+        assert_eq!((keys.len(), keys[0].0, key.fingerprint()), (1, 0, CLUSTER_KEY.fingerprint()));
     }
     for (token, expected) in [("token", "already used"), ("", "use a join token")] {
         let refused = enroll(&address, trusted, &second, token).await.unwrap_err();
-        assert!(
-            matches!(&refused, EnrollError::Refused { problem, .. } if problem.contains(expected)),
-            "{refused}"
-        );
+        assert!(matches!(&refused, EnrollError::Refused { problem, .. } if problem.contains(expected)), "{refused}");
     }
     let other = TrustAnchor::Cluster(ClusterKey::generate().unwrap().fingerprint());
     let refused = enroll(&address, other, &second, "token").await.unwrap_err();

@@ -37,12 +37,7 @@ pub(super) fn now() -> Timestamp {
 /// Returns a listener on a random loopback address, and the address. A stopped node must find its port free when it restarts; on 127.0.0.1,
 /// another connection could have taken it.
 pub(super) fn bind() -> (TcpListener, SocketAddr) {
-    let host = Ipv4Addr::new(
-        127,
-        rand::random_range(1..255),
-        rand::random(),
-        rand::random_range(1..255),
-    );
+    let host = Ipv4Addr::new(127, rand::random_range(1..255), rand::random(), rand::random_range(1..255));
     let listener = TcpListener::bind((host, 0)).unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
@@ -81,13 +76,7 @@ impl Node {
     pub(super) fn new() -> Self {
         let (listener, address) = bind();
         let dir = tempfile::tempdir().unwrap();
-        Self {
-            dir,
-            address,
-            listener: Some(listener),
-            replica: None,
-            fatal: Arc::new(watch::Sender::default()),
-        }
+        Self { dir, address, listener: Some(listener), replica: None, fatal: Arc::new(watch::Sender::default()) }
     }
 
     /// Starts the node with options modified by `change`.
@@ -99,12 +88,8 @@ impl Node {
         let data = DataDir::open(self.dir.path()).unwrap();
         let identity = identity(&CLUSTER_KEY, &node_key(self.dir.path()), data.identity().node.0);
         let client = format!("client-of-{}:7400", self.address.port());
-        let mut options = Options::new(
-            Tcp::new(listener, identity).unwrap(),
-            self.address.to_string(),
-            client,
-            Arc::new(now),
-        );
+        let mut options =
+            Options::new(Tcp::new(listener, identity).unwrap(), self.address.to_string(), client, Arc::new(now));
         let fatal = self.fatal.clone();
         options.on_fatal = Arc::new(move |f| fatal.send_modify(|told| told.push(f.clone())));
         change(&mut options);
@@ -160,11 +145,7 @@ impl Cluster {
     pub(super) fn new(nodes: usize, change: impl Fn(&mut Options) + Send + Sync + 'static) -> Self {
         let nodes: Vec<Node> = (0..nodes).map(|_| Node::new()).collect();
         let list = nodes.iter().map(|node| node.address.to_string()).collect();
-        Self {
-            nodes,
-            list,
-            change: Arc::new(change),
-        }
+        Self { nodes, list, change: Arc::new(change) }
     }
 
     /// Starts all nodes and waits until the cluster has a leader.
@@ -210,16 +191,10 @@ impl Cluster {
             loop {
                 let running = (0..self.nodes.len()).filter(|n| self.nodes[*n].is_running());
                 let mut roles: Vec<_> = running.map(|n| (n, self.replica(n).watch_role())).collect();
-                let seen: Vec<Role> = roles
-                    .iter_mut()
-                    .map(|(_, role)| role.borrow_and_update().clone())
-                    .collect();
+                let seen: Vec<Role> = roles.iter_mut().map(|(_, role)| role.borrow_and_update().clone()).collect();
                 if let Some(leader) = seen.iter().position(|role| role.leading).map(|at| roles[at].0) {
                     let node = self.replica(leader).node();
-                    if seen
-                        .iter()
-                        .all(|role| role.leader.as_ref().is_some_and(|l| l.node == node))
-                    {
+                    if seen.iter().all(|role| role.leader.as_ref().is_some_and(|l| l.node == node)) {
                         return leader;
                     }
                 }
@@ -232,9 +207,7 @@ impl Cluster {
 
     /// Returns a running node that is not `leader`.
     pub(super) fn follower(&self, leader: usize) -> usize {
-        (0..self.nodes.len())
-            .find(|n| *n != leader && self.nodes[*n].is_running())
-            .expect("another node runs")
+        (0..self.nodes.len()).find(|n| *n != leader && self.nodes[*n].is_running()).expect("another node runs")
     }
 
     pub(super) async fn stop_all(&mut self) {
@@ -246,9 +219,7 @@ impl Cluster {
 
 /// Waits for a future, or panics after [`TEST_TIMEOUT`].
 pub(super) async fn wait_or_panic<T>(what: &str, wait: impl Future<Output = T>) -> T {
-    tokio::time::timeout(TEST_TIMEOUT, wait)
-        .await
-        .unwrap_or_else(|_| panic!("waited {TEST_TIMEOUT:?} for {what}"))
+    tokio::time::timeout(TEST_TIMEOUT, wait).await.unwrap_or_else(|_| panic!("waited {TEST_TIMEOUT:?} for {what}"))
 }
 
 /// Polls a condition, or panics after [`TEST_TIMEOUT`].
@@ -296,27 +267,14 @@ static NONCE: AtomicU64 = AtomicU64::new(1);
 /// Returns a unique request key.
 pub(super) fn new_request_key() -> RequestKey {
     let nonce = u128::from(NONCE.fetch_add(1, Ordering::Relaxed));
-    RequestKey::Client {
-        expires_at: now().plus_millis(600_000),
-        nonce,
-    }
+    RequestKey::Client { expires_at: now().plus_millis(600_000), nonce }
 }
 
 /// Returns a command that submits a task with `payload` bytes.
 pub(super) fn submit_item(request: RequestKey, payload: usize) -> CommandWithOrigin {
-    let action = EncodedAction {
-        bytes: vec![7; payload],
-        ..EncodedAction::default()
-    };
-    let spec = TaskSpec {
-        owner: "tester".to_owned(),
-        ..TaskSpec::new(Schedule::Manual, action)
-    };
-    let command = Command::Submit {
-        spec: Box::new(spec),
-        policy: Box::default(),
-        first: NextRun::Never,
-    };
+    let action = EncodedAction { bytes: vec![7; payload], ..EncodedAction::default() };
+    let spec = TaskSpec { owner: "tester".to_owned(), ..TaskSpec::new(Schedule::Manual, action) };
+    let command = Command::Submit { spec: Box::new(spec), policy: Box::default(), first: NextRun::Never };
     CommandWithOrigin {
         request: Some(request),
         content: 0,
@@ -371,9 +329,7 @@ pub(super) async fn submit_until_done(cluster: &Cluster, key: RequestKey) -> Tas
 
 /// Returns the metadata record of a node's tables.
 pub(super) fn meta(replica: &Replica) -> SchedulerMetadata {
-    read_record(&replica.view(), &Key::Meta, Kind::Meta)
-        .unwrap()
-        .unwrap_or_default()
+    read_record(&replica.view(), &Key::Meta, Kind::Meta).unwrap().unwrap_or_default()
 }
 
 /// Whether a node's tables contain a task.

@@ -43,10 +43,7 @@ impl Identity {
             key,
             tls: ServerTls::new(&certificate)?,
             plain: PlaintextHandler::new(cluster, || Err(READYZ_TEXT.to_owned())),
-            current: RwLock::new(CurrentCredentials {
-                cluster: trusted,
-                certificate,
-            }),
+            current: RwLock::new(CurrentCredentials { cluster: trusted, certificate }),
         })))
     }
 
@@ -62,10 +59,7 @@ impl Identity {
     ) -> Result<(), TrustError> {
         self.0.tls.replace_certificate(&certificate)?;
         self.0.plain.replace_certificate(cluster);
-        *self.0.current.write() = CurrentCredentials {
-            cluster: trusted,
-            certificate,
-        };
+        *self.0.current.write() = CurrentCredentials { cluster: trusted, certificate };
         Ok(())
     }
 
@@ -84,10 +78,7 @@ impl Identity {
     /// Returns which server to trust, and the certificate to show to it.
     pub(super) fn dial_credentials(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
         let CurrentCredentials { cluster, certificate } = self.current_credentials();
-        (
-            key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node),
-            certificate,
-        )
+        (key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node), certificate)
     }
 
     fn current_credentials(&self) -> CurrentCredentials {

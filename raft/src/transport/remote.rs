@@ -32,12 +32,7 @@ impl RemoteEnd {
         address: Option<IpAddr>,
         stranger: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self(Arc::new(Inner {
-            peer,
-            address,
-            stranger: Mutex::new(stranger),
-            closed: CancellationToken::new(),
-        }))
+        Self(Arc::new(Inner { peer, address, stranger: Mutex::new(stranger), closed: CancellationToken::new() }))
     }
 
     pub(crate) fn peer(&self) -> Option<Peer> {

@@ -40,11 +40,7 @@ impl Tcp {
     pub fn new(listener: std::net::TcpListener, identity: Identity) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         let listener = TcpListener::from_std(listener)?;
-        Ok(Self {
-            listener: Mutex::new(Some(listener)),
-            identity,
-            connections: Connections::default(),
-        })
+        Ok(Self { listener: Mutex::new(Some(listener)), identity, connections: Connections::default() })
     }
 
     /// Returns the accepted connections.

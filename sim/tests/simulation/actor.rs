@@ -54,11 +54,7 @@ impl Disk {
     }
 
     fn state(&self) -> JournalInfo {
-        JournalInfo {
-            id: self.id,
-            position: Some(self.position),
-            openings: self.book.openings.clone(),
-        }
+        JournalInfo { id: self.id, position: Some(self.position), openings: self.book.openings.clone() }
     }
 }
 
@@ -88,11 +84,7 @@ pub(crate) struct SimWorker {
 
 /// Returns how many seconds pass in one second of the workers' clocks.
 fn clock_slowdown(env: &Environment) -> u32 {
-    if env.has_mutant(Mutant::LeaseNotAwaited) {
-        CLOCK_SLOWDOWN_FACTOR
-    } else {
-        1
-    }
+    if env.has_mutant(Mutant::LeaseNotAwaited) { CLOCK_SLOWDOWN_FACTOR } else { 1 }
 }
 
 /// Returns the time since boot by the clock of a worker.
@@ -110,10 +102,7 @@ impl SimWorker {
     ) -> Arc<Self> {
         let disk = Disk {
             id: env().with_rng(SeededRng::next_u64).into(),
-            position: JournalPosition {
-                length: 0,
-                head: [0; 16],
-            },
+            position: JournalPosition { length: 0, head: [0; 16] },
             book: JournalState::default(),
         };
         Arc::new(Self {
@@ -153,12 +142,7 @@ impl SimWorker {
     /// Tells the worker to leave without its processes.
     pub(crate) fn leave(&self) {
         self.send_event(Event::Leave(Duration::from_secs(1)));
-        for (token, _) in self
-            .processes
-            .lock()
-            .iter()
-            .filter(|(_, process)| process.result.is_none())
-        {
+        for (token, _) in self.processes.lock().iter().filter(|(_, process)| process.result.is_none()) {
             self.send_event(Event::Detached(*token));
         }
     }
@@ -209,26 +193,14 @@ impl SimWorker {
         let first = chance.next_below(nodes.len() as u64);
         nodes.rotate_left(usize::try_from(first).unwrap_or(0));
         let (to_disk, records) = mpsc::unbounded_channel();
-        tokio::spawn(run_journal_writer(
-            self.clone(),
-            port.life.clone(),
-            chance,
-            records,
-            tell,
-        ));
+        tokio::spawn(run_journal_writer(self.clone(), port.life.clone(), chance, records, tell));
         // Before the first Hello, as the product does.
         let number = env().with_rng(SeededRng::next_u64);
         self.disk.lock().append(&[Record::Opening { number }]);
         let state = self.disk.lock().state();
         let mut engine = Engine::new(identity, state, recovered, worker_uptime());
         engine.handle(Event::Nodes(nodes), worker_uptime());
-        let mut machine = Machine {
-            actor: self.clone(),
-            env: env(),
-            to_disk,
-            events,
-            leader: None,
-        };
+        let mut machine = Machine { actor: self.clone(), env: env(), to_disk, events, leader: None };
         let actor = self.clone();
         let clock = WorkerClock::new(worker_uptime, move || actor.wall_time());
         let network = Network(port);
@@ -393,14 +365,11 @@ impl WorkerHost for Machine {
             }
             EngineCommand::Renew => {
                 let actor = &self.actor;
-                self.env
-                    .record_finding(format!("{}: its journal is refused, and was never copied", actor.name));
+                self.env.record_finding(format!("{}: its journal is refused, and was never copied", actor.name));
             }
             EngineCommand::Start(_, run) => match job_from_wire(*run) {
                 Ok(job) => self.start(job),
-                Err(e) => self
-                    .env
-                    .record_finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
+                Err(e) => self.env.record_finding(format!("{}: a run makes no sense: {e}", self.actor.name)),
             },
             EngineCommand::Stop(token, _, cause) => {
                 let processes = self.actor.processes.lock();
@@ -433,14 +402,11 @@ impl WorkerHost for Machine {
             && sent > *self.actor.contact.borrow()
         {
             self.actor.contact.send_replace(sent);
-            self.actor
-                .recorder
-                .record_contact(&self.actor.name, sent * clock_slowdown(&self.env));
+            self.actor.recorder.record_contact(&self.actor.name, sent * clock_slowdown(&self.env));
         }
         let leader = engine.status().leader;
         if leader != self.leader {
-            self.env
-                .log_event(format!("{}: has a session at {leader:?}", self.actor.name));
+            self.env.log_event(format!("{}: has a session at {leader:?}", self.actor.name));
             self.leader = leader;
         }
     }
@@ -466,10 +432,7 @@ impl Connection for SimConnection {
             let mut client = WorkerGatewayClient::new(self.0);
             let opened = timeout(CONNECT_TIMEOUT, client.connect(ReceiverStream::new(rx))).await;
             let response = opened.map_err(|e| e.to_string())?.map_err(|e| e.to_string())?;
-            let rx = response
-                .into_inner()
-                .map(|item| item.map_err(|e| e.to_string()))
-                .boxed();
+            let rx = response.into_inner().map(|item| item.map_err(|e| e.to_string())).boxed();
             Ok(OpenLeaderStream { tx, rx })
         }
         .boxed()

@@ -94,20 +94,12 @@ pub(crate) struct Client {
 }
 
 fn action(duration_ms: u64, succeed: bool) -> Action {
-    let sample = SampleAction {
-        succeed,
-        duration_ms,
-        ..SampleAction::default()
-    };
-    Action {
-        kind: Some(Kind::Sample(sample)),
-    }
+    let sample = SampleAction { succeed, duration_ms, ..SampleAction::default() };
+    Action { kind: Some(Kind::Sample(sample)) }
 }
 
 fn task_ref_by_id(id: TaskId) -> Option<TaskRef> {
-    Some(TaskRef {
-        by: Some(task_ref::By::Id(id.0)),
-    })
+    Some(TaskRef { by: Some(task_ref::By::Id(id.0)) })
 }
 
 impl Client {
@@ -159,9 +151,7 @@ impl Client {
             nonce_high: self.chance.next_u64(),
             nonce_low: self.chance.next_u64(),
         };
-        Some(RequestKey {
-            key: Some(request_key::Key::Client(client)),
-        })
+        Some(RequestKey { key: Some(request_key::Key::Client(client)) })
     }
 
     /// Repeats a call until it is answered. Sometimes repeats it once more, which must give the same answer.
@@ -227,8 +217,7 @@ impl Client {
     fn recurring_task_count(&self) -> usize {
         let told = self.answers.lock_tasks();
         let mine = self.mine.iter().filter_map(|mark| told.get(mark));
-        mine.filter(|told| told.every_ms.is_some() && told.dequeued.is_none())
-            .count()
+        mine.filter(|told| told.every_ms.is_some() && told.dequeued.is_none()).count()
     }
 
     /// Submits a task, with a random schedule by default.
@@ -244,10 +233,7 @@ impl Client {
             policy.push(Param::new("delivery", "at-most-once"));
         }
         if self.chance.chance_permille(500) {
-            policy.push(Param::new(
-                "lease",
-                if self.chance.chance_permille(500) { "16s" } else { "5m" },
-            ));
+            policy.push(Param::new("lease", if self.chance.chance_permille(500) { "16s" } else { "5m" }));
             // Long enough to outlive the lease of a session.
             if duration_ms > 10_000 {
                 duration_ms *= 2;
@@ -267,14 +253,11 @@ impl Client {
             4 => Form::At(AtSchedule {
                 at_unix_ms: self.env.now_ms() + i64::try_from(self.chance.range(1_000, 9_000)).unwrap_or(0),
             }),
-            5 => Form::In(InSchedule {
-                delay_ms: self.chance.range(1_000, 9_000),
-            }),
+            5 => Form::In(InSchedule { delay_ms: self.chance.range(1_000, 9_000) }),
             6..8 => Form::Manual(ManualSchedule {}),
-            _ if periodic < RECURRING_TASKS_MAX => Form::Every(EverySchedule {
-                every_ms: self.chance.range(1, 4) * 1000,
-                ..EverySchedule::default()
-            }),
+            _ if periodic < RECURRING_TASKS_MAX => {
+                Form::Every(EverySchedule { every_ms: self.chance.range(1, 4) * 1000, ..EverySchedule::default() })
+            }
             _ => Form::Now(NowSchedule {}),
         });
         let (in_ms, every_ms) = match &form {
@@ -284,9 +267,7 @@ impl Client {
         };
         if every_ms.is_some() {
             // Recurring work must leave slots for the backlog of a fault, also with three tries or on three workers.
-            let factors = policy
-                .iter()
-                .filter(|param| matches!(param.key.as_str(), "tries" | "each_worker"));
+            let factors = policy.iter().filter(|param| matches!(param.key.as_str(), "tries" | "each_worker"));
             duration_ms = duration_ms.min(factors.fold(1_500, |ms, _| ms / 3));
             policy.extend([Param::new("overlap", "allow"), Param::new("missed", "all:1000")]);
         }
@@ -329,8 +310,7 @@ impl Client {
                 });
             }
             Err(failure) if failure.kind() == FailureKind::NameTaken => {
-                self.env
-                    .record_finding(format!("{mark}: its own name is taken: {}", failure.message));
+                self.env.record_finding(format!("{mark}: its own name is taken: {}", failure.message));
             }
             Err(failure) => self.env.record_finding(format!("{mark}: refused: {}", failure.message)),
         }
@@ -383,11 +363,7 @@ impl Client {
     }
 
     async fn trigger_task(&mut self, mark: String, id: TaskId) {
-        let request = TriggerRequest {
-            request: self.new_request_key(),
-            task: task_ref_by_id(id),
-            params: Vec::new(),
-        };
+        let request = TriggerRequest { request: self.new_request_key(), task: task_ref_by_id(id), params: Vec::new() };
         let answer = self
             .call("trigger", move |mut client| {
                 let request = request.clone();
@@ -398,10 +374,7 @@ impl Client {
             && let Some(run) = reply.run
             && let Some(told) = self.answers.lock_tasks().get_mut(&mark)
         {
-            told.triggered.push(RunId {
-                task: TaskId(run.task),
-                number: run.number,
-            });
+            told.triggered.push(RunId { task: TaskId(run.task), number: run.number });
         }
     }
 
@@ -412,11 +385,8 @@ impl Client {
         if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
             told.untouched = false;
         }
-        let request = PauseRequest {
-            request: self.new_request_key(),
-            task: task_ref_by_id(id),
-            ..PauseRequest::default()
-        };
+        let request =
+            PauseRequest { request: self.new_request_key(), task: task_ref_by_id(id), ..PauseRequest::default() };
         let paused = self
             .call("pause", move |mut client| {
                 let request = request.clone();
@@ -426,10 +396,7 @@ impl Client {
         let pause = self.chance.next_below(3_000);
         sleep(Duration::from_millis(pause)).await;
         if paused.is_ok() {
-            let request = ResumeRequest {
-                request: self.new_request_key(),
-                task: task_ref_by_id(id),
-            };
+            let request = ResumeRequest { request: self.new_request_key(), task: task_ref_by_id(id) };
             // Rejected if the task was dequeued or cleared meanwhile.
             let _ = self
                 .call("resume", move |mut client| {
@@ -465,10 +432,7 @@ impl Client {
         if let Ok(reply) = answer {
             // If the operation was spooled, the answer shows the task unchanged, and clearing the spool would keep it.
             let spooled = reply.state() != TaskState::Terminated;
-            self.env.log_event(format!(
-                "{mark}: dequeued, {}",
-                if spooled { "spooled" } else { "at once" }
-            ));
+            self.env.log_event(format!("{mark}: dequeued, {}", if spooled { "spooled" } else { "at once" }));
             if let Some(told) = self.answers.lock_tasks().get_mut(&mark) {
                 told.dequeued = Some(spooled);
             }
@@ -480,10 +444,7 @@ impl Client {
         if !self.chance.chance_permille(400) {
             return;
         }
-        let request = ShutdownRequest {
-            request: self.new_request_key(),
-            message: "for a while".into(),
-        };
+        let request = ShutdownRequest { request: self.new_request_key(), message: "for a while".into() };
         let down = self
             .call("shutdown", move |mut client| {
                 let request = request.clone();
@@ -504,10 +465,7 @@ impl Client {
 
     /// Two operations whose order in the spool matters.
     async fn submit_then_dequeue(&mut self) {
-        let every = Form::Every(EverySchedule {
-            every_ms: 2_000,
-            ..EverySchedule::default()
-        });
+        let every = Form::Every(EverySchedule { every_ms: 2_000, ..EverySchedule::default() });
         self.submit(Some(every)).await;
         let newest = self.mine.last().cloned();
         let Some(mark) = newest else { return };
@@ -519,9 +477,7 @@ impl Client {
 
     async fn clear_spool(&mut self) {
         self.answers.cleared.store(true, Ordering::SeqCst);
-        let request = ClearSpoolRequest {
-            request: self.new_request_key(),
-        };
+        let request = ClearSpoolRequest { request: self.new_request_key() };
         // Whatever the answer, spooled operations may be gone.
         let _ = self
             .call("clear-spool", move |mut client| {
@@ -533,9 +489,7 @@ impl Client {
     }
 
     async fn start_scheduler(&mut self) {
-        let request = StartRequest {
-            request: self.new_request_key(),
-        };
+        let request = StartRequest { request: self.new_request_key() };
         // Rejected if it is not shut down.
         let _ = self
             .call("start", move |mut client| {

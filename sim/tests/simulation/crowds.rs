@@ -50,16 +50,11 @@ impl Cluster {
                 nonce_high: env().with_rng(sched_sim::SeededRng::next_u64),
                 nonce_low: n,
             });
-            let kind = v1::action::Kind::Worker(v1::WorkerAction {
-                queue: queue(n),
-                ..v1::WorkerAction::default()
-            });
+            let kind = v1::action::Kind::Worker(v1::WorkerAction { queue: queue(n), ..v1::WorkerAction::default() });
             v1::SubmitRequest {
                 request: Some(v1::RequestKey { key: Some(key) }),
                 task: Some(v1::TaskSpec {
-                    schedule: Some(v1::Schedule {
-                        form: Some(form.clone()),
-                    }),
+                    schedule: Some(v1::Schedule { form: Some(form.clone()) }),
                     action: Some(v1::Action { kind: Some(kind) }),
                     policy: policy.iter().map(|(key, value)| v1::Param::new(*key, *value)).collect(),
                     ..v1::TaskSpec::default()
@@ -77,15 +72,9 @@ impl Cluster {
 }
 
 async fn run_scenario() {
-    let setup = ClusterSetup {
-        nodes: 3,
-        snapshot_entries: 200,
-        log_keep_entries: 100,
-    };
-    let cluster = Cluster {
-        hosts: (1..=setup.nodes).map(|id| Host::new(id, setup)).collect(),
-        port: Port::new("client"),
-    };
+    let setup = ClusterSetup { nodes: 3, snapshot_entries: 200, log_keep_entries: 100 };
+    let cluster =
+        Cluster { hosts: (1..=setup.nodes).map(|id| Host::new(id, setup)).collect(), port: Port::new("client") };
     for host in &cluster.hosts {
         host.start().await;
     }
@@ -95,46 +84,20 @@ async fn run_scenario() {
         SimWorker::new(name.to_owned(), nodes.clone().collect(), (2, 100), recorder.clone()).spawn(&port);
         port
     });
-    cluster
-        .wait_until("both workers connect", 15, |meta| meta.sessions == 2)
-        .await;
+    cluster.wait_until("both workers connect", 15, |meta| meta.sessions == 2).await;
 
-    cluster
-        .submit(
-            Form::Now(v1::NowSchedule {}),
-            |n| format!("unserved-{n}"),
-            &[("priority", "5")],
-        )
-        .await;
-    let midnight = Form::At(v1::AtSchedule {
-        at_unix_ms: env().now_ms() + 5000,
-    });
-    cluster
-        .submit(midnight, |_| QUEUE.to_owned(), &[("keep_for", "90s")])
-        .await;
-    cluster
-        .wait_until("all are accepted", 1, |meta| meta.tasks == 2 * TASKS_PER_KIND)
-        .await;
-    let leader = cluster
-        .wait_until("the burst begins", 6, |meta| meta.finished > 0)
-        .await;
+    cluster.submit(Form::Now(v1::NowSchedule {}), |n| format!("unserved-{n}"), &[("priority", "5")]).await;
+    let midnight = Form::At(v1::AtSchedule { at_unix_ms: env().now_ms() + 5000 });
+    cluster.submit(midnight, |_| QUEUE.to_owned(), &[("keep_for", "90s")]).await;
+    cluster.wait_until("all are accepted", 1, |meta| meta.tasks == 2 * TASKS_PER_KIND).await;
+    let leader = cluster.wait_until("the burst begins", 6, |meta| meta.finished > 0).await;
     leader.crash();
     ports[0].life.cancel();
     cluster.wait_until("all are fired", 3, |meta| meta.waiting == 0).await;
     // Less than the dispatcher's periodic search, which would hide a lost wake-up.
-    cluster
-        .wait_until("all are assigned", 6, |meta| meta.ready == TASKS_PER_KIND)
-        .await;
-    cluster
-        .wait_until("the dead worker's runs are repeated", 60, |meta| {
-            meta.finished == TASKS_PER_KIND
-        })
-        .await;
-    cluster
-        .wait_until("runs and replies expire", 95, |meta| {
-            (meta.tasks, meta.requests) == (TASKS_PER_KIND, 0)
-        })
-        .await;
+    cluster.wait_until("all are assigned", 6, |meta| meta.ready == TASKS_PER_KIND).await;
+    cluster.wait_until("the dead worker's runs are repeated", 60, |meta| meta.finished == TASKS_PER_KIND).await;
+    cluster.wait_until("runs and replies expire", 95, |meta| (meta.tasks, meta.requests) == (TASKS_PER_KIND, 0)).await;
 }
 
 #[test]

@@ -27,10 +27,7 @@ impl WorkerHandle {
     pub(crate) fn new(actor: Arc<SimWorker>) -> Arc<Self> {
         let port = Port::new(actor.name());
         actor.spawn(&port);
-        Arc::new(Self {
-            actor,
-            port: Mutex::new(port),
-        })
+        Arc::new(Self { actor, port: Mutex::new(port) })
     }
 
     fn port(&self) -> MutexGuard<'_, Port> {
@@ -67,11 +64,7 @@ pub(crate) enum FaultFocus {
 impl FaultFocus {
     /// Draws one at random.
     pub(crate) fn random(chance: &mut SeededRng) -> Self {
-        if chance.chance_permille(250) {
-            Self::Workers
-        } else {
-            Self::Mixed
-        }
+        if chance.chance_permille(250) { Self::Workers } else { Self::Mixed }
     }
 
     /// Of a thousand tasks, this many have long runs.
@@ -135,11 +128,7 @@ impl FaultInjector {
         };
         let both = |name: String| [(poller.to_owned(), name.clone()), (name, poller.to_owned())];
         self.env.log_event(format!("{poller} is cut off"));
-        self.cut_links_for(
-            poller,
-            self.host_names().into_iter().flat_map(both).collect(),
-            chance.range(8_000, 20_000),
-        );
+        self.cut_links_for(poller, self.host_names().into_iter().flat_map(both).collect(), chance.range(8_000, 20_000));
     }
 
     fn inject_random_fault(&self, chance: &mut SeededRng) {
@@ -221,12 +210,8 @@ impl FaultInjector {
             1 => {
                 // From workers and clients too.
                 others.for_each(|other| both(&mut cut, &hit, other));
-                for name in self
-                    .seats
-                    .iter()
-                    .map(|seat| seat.actor.name())
-                    .chain(["c1", "c2", "c3"])
-                    .chain(POLLER_HOSTS)
+                for name in
+                    self.seats.iter().map(|seat| seat.actor.name()).chain(["c1", "c2", "c3"]).chain(POLLER_HOSTS)
                 {
                     both(&mut cut, &hit, name);
                 }
@@ -298,11 +283,7 @@ impl FaultInjector {
         let Some(host) = host.or_else(|| self.pick_host(chance)) else {
             return;
         };
-        let jumps = if host.id == self.far {
-            LARGE_CLOCK_JUMPS_MS
-        } else {
-            SMALL_CLOCK_JUMPS_MS
-        };
+        let jumps = if host.id == self.far { LARGE_CLOCK_JUMPS_MS } else { SMALL_CLOCK_JUMPS_MS };
         let ms = chance.pick(&jumps).copied().unwrap_or(0);
         self.env.log_event(format!("{}: its clock jumps by {ms} ms", host.name));
         // Only one clock at a time is wrong, besides the one that may be far off, so that a majority is right.
@@ -428,10 +409,7 @@ impl FaultInjector {
             seat.actor.set_frozen(false);
             seat.start();
         }
-        let (this, all) = (
-            self.clone(),
-            self.hosts.iter().map(|host| NodeId(host.id)).collect::<Vec<_>>(),
-        );
+        let (this, all) = (self.clone(), self.hosts.iter().map(|host| NodeId(host.id)).collect::<Vec<_>>());
         tokio::spawn(async move {
             while !this.set_voters(&all).await {
                 sleep(Duration::from_millis(300)).await;

@@ -20,37 +20,22 @@ const JOBS: [&str; 8] = ["plain", "plain", "plain", "rated", "rated", "single", 
 
 /// Returns a random call.
 pub(crate) fn random_call(chance: &mut SeededRng, mark: String) -> TaskSpec {
-    let job = chance
-        .pick(&JOBS)
-        .copied()
-        .filter(|_| !chance.chance_permille(40))
-        .unwrap_or(POISON);
+    let job = chance.pick(&JOBS).copied().filter(|_| !chance.chance_permille(40)).unwrap_or(POISON);
     let rate = RATE_PER_SECOND * if env().has_mutant(Mutant::RateRaised) { 10 } else { 1 };
     let (name, policy) = match job {
-        "rated" => (
-            None,
-            vec![Param::new("group", job), Param::new("rate", format!("{rate}/s"))],
-        ),
+        "rated" => (None, vec![Param::new("group", job), Param::new("rate", format!("{rate}/s"))]),
         "single" => (None, vec![Param::new("group", "single:1")]),
         "keep" | "replace" if !env().has_mutant(Mutant::KeyDropped) => {
             (Some(job.to_owned()), vec![Param::new("if_exists", job)])
         }
         _ => (None, Vec::new()),
     };
-    let action = WorkerAction {
-        queue: QUEUE.to_owned(),
-        payload: job.into(),
-        progress_timeout_ms: None,
-    };
+    let action = WorkerAction { queue: QUEUE.to_owned(), payload: job.into(), progress_timeout_ms: None };
     TaskSpec {
         name,
         description: mark,
-        schedule: Some(Schedule {
-            form: Some(Form::Now(NowSchedule {})),
-        }),
-        action: Some(Action {
-            kind: Some(action::Kind::Worker(action)),
-        }),
+        schedule: Some(Schedule { form: Some(Form::Now(NowSchedule {})) }),
+        action: Some(Action { kind: Some(action::Kind::Worker(action)) }),
         policy,
         ..TaskSpec::default()
     }
@@ -105,10 +90,7 @@ impl JobHistory {
                 env.record_finding(format!("the call {task} was acknowledged, and has no run"));
                 continue;
             };
-            let is_victim = run
-                .attempts
-                .last()
-                .is_some_and(|last| inner.victims.contains(&last.token));
+            let is_victim = run.attempts.last().is_some_and(|last| inner.victims.contains(&last.token));
             let is_right = match run.state {
                 RunState::Finished => inner.starts.get(task) >= Some(asked_ms) && run.tries == 1,
                 _ => run.reason == "worker_lost" && !is_victim,

@@ -30,10 +30,7 @@ const MUTANT_SEEDS_MAX: usize = 40;
 
 fn number_from_env(name: &str) -> Option<u64> {
     let text = std::env::var(name).ok()?;
-    Some(
-        text.parse()
-            .unwrap_or_else(|_| panic!("{name}={text:?} is not a number")),
-    )
+    Some(text.parse().unwrap_or_else(|_| panic!("{name}={text:?} is not a number")))
 }
 
 fn mutant_from_env() -> Option<Mutant> {
@@ -89,15 +86,9 @@ fn invariants_hold_for_all_seeds() {
     assert!(failed.is_empty(), "`make sim SEED=N` replays each of {failed:?}");
     let count = outcomes.len() as u64;
     assert!(count > 0, "no seed was run");
-    assert!(
-        count < 10 || outcomes.iter().any(|outcome| outcome.prefetched > 0),
-        "no job was prefetched"
-    );
+    assert!(count < 10 || outcomes.iter().any(|outcome| outcome.prefetched > 0), "no job was prefetched");
     let starts: u64 = outcomes.iter().map(|outcome| outcome.starts).sum();
-    assert!(
-        starts > 10 * count,
-        "only {starts} processes were started: the seeds show nothing"
-    );
+    assert!(starts > 10 * count, "only {starts} processes were started: the seeds show nothing");
 }
 
 #[test]
@@ -127,21 +118,13 @@ const MUTANT_CATCHING_SEEDS: [(Mutant, u64); 11] = [
 #[test]
 fn simulation_detects_every_injected_bug() {
     for mutant in Mutant::ALL {
-        let known = MUTANT_CATCHING_SEEDS
-            .iter()
-            .filter(|(caught, _)| *caught == mutant)
-            .map(|(_, seed)| *seed);
+        let known = MUTANT_CATCHING_SEEDS.iter().filter(|(caught, _)| *caught == mutant).map(|(_, seed)| *seed);
         let outcomes = run::run_seeds(known.chain(derive_seeds(1)).take(MUTANT_SEEDS_MAX), Some(mutant), 1);
         let caught = outcomes.iter().find(|outcome| !outcome.findings.is_empty());
         let Some(caught) = caught else {
             panic!("{mutant:?} is not caught by {MUTANT_SEEDS_MAX} seeds");
         };
-        eprintln!(
-            "{mutant:?}: {} seeds, caught by {}: {}",
-            outcomes.len(),
-            caught.seed,
-            caught.findings[0]
-        );
+        eprintln!("{mutant:?}: {} seeds, caught by {}: {}", outcomes.len(), caught.seed, caught.findings[0]);
         // The same seed must pass without the mutant.
         let sound = run::run_seed(caught.seed, None);
         assert!(sound.findings.is_empty(), "seed {}: {:?}", caught.seed, sound.findings);

@@ -56,9 +56,7 @@ pub(crate) struct Poller {
 }
 
 fn to_keys<'a>(attempts: impl IntoIterator<Item = &'a pb::Attempt>) -> impl Iterator<Item = AttemptKey> {
-    let read = attempts
-        .into_iter()
-        .flat_map(|attempt| attempt_from_wire(Some(attempt)));
+    let read = attempts.into_iter().flat_map(|attempt| attempt_from_wire(Some(attempt)));
     read.map(|(run, token)| (token, run))
 }
 
@@ -138,26 +136,14 @@ impl Poller {
     fn build_request(&self, seq: u64) -> PollRequest {
         let to_wire = |(token, run): &AttemptKey| attempt_to_wire(*run, *token);
         let held = self.held.keys().map(to_wire).collect();
-        let mut request = PollRequest {
-            hello: Some(pb::Hello {
-                held,
-                ..self.hello.clone()
-            }),
-            seq,
-            ..PollRequest::default()
-        };
+        let mut request =
+            PollRequest { hello: Some(pb::Hello { held, ..self.hello.clone() }), seq, ..PollRequest::default() };
         for (key, verdict) in &self.ended {
             let attempt = Some(to_wire(key));
-            let result = verdict.map(|verdict| pb::Result {
-                verdict: verdict.into(),
-                ..pb::Result::default()
-            });
+            let result = verdict.map(|verdict| pb::Result { verdict: verdict.into(), ..pb::Result::default() });
             match result {
                 Some(_) => request.completed.push(pb::Completed { attempt, result }),
-                None => request.nacks.push(pb::Nack {
-                    attempt,
-                    reason: String::new(),
-                }),
+                None => request.nacks.push(pb::Nack { attempt, reason: String::new() }),
             }
         }
         request
@@ -168,8 +154,7 @@ impl Poller {
         self.recorder.record_contact(&self.hello.worker, sent_at);
         for start in reply.start {
             let key = to_keys(&start.attempt).next();
-            self.held
-                .extend(key.map(|key| (key, HeldAttempt { start, ends_at: None })));
+            self.held.extend(key.map(|key| (key, HeldAttempt { start, ends_at: None })));
         }
         to_keys(&reply.stop).for_each(|key| self.end(key, Verdict::Stopped));
         for key in to_keys(&reply.recorded) {
@@ -203,11 +188,7 @@ impl Poller {
         let is_long = !self.history.is_closing() && self.chance.chance_permille(80);
         let ms = if is_long { 14_000 } else { self.chance.range(10, 400) };
         held.ends_at = Some(self.env.uptime() + Duration::from_millis(ms));
-        if is_long
-            && self
-                .chance
-                .chance_permille(if held.start.may_overlap { 100 } else { 800 })
-        {
+        if is_long && self.chance.chance_permille(if held.start.may_overlap { 100 } else { 800 }) {
             self.cut_off_until = Instant::now() + Duration::from_millis(ms);
         }
         let start = ProcessStart {
@@ -227,8 +208,7 @@ impl Poller {
     fn end(&mut self, key @ (token, run): AttemptKey, verdict: Verdict) {
         let has_started = self.held.remove(&key).is_some_and(|held| held.ends_at.is_some());
         if has_started {
-            self.recorder
-                .record_end(&self.env, run, token, verdict == Verdict::Success);
+            self.recorder.record_end(&self.env, run, token, verdict == Verdict::Success);
             self.history.jobs.record_end(token, verdict == Verdict::Abandoned);
         }
         let report = match (has_started, verdict, self.env.mutant) {

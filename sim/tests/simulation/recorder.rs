@@ -78,9 +78,7 @@ impl Recorder {
         if before.contains(token) {
             env.record_finding(format!("attempt {token} of run {run} is started twice"));
         } else if start.at_most_once && !before.is_empty() {
-            env.record_finding(format!(
-                "at-most-once run {run} is started again, under {token} after {before:?}"
-            ));
+            env.record_finding(format!("at-most-once run {run} is started again, under {token} after {before:?}"));
         } else if !beside.is_empty() && !start.may_overlap {
             env.record_finding(format!("run {run} overlaps itself: {token} beside {beside:?}"));
         }
@@ -88,10 +86,7 @@ impl Recorder {
 
     /// Records the end of a process.
     pub(crate) fn record_end(&self, env: &Environment, run: RunId, token: AttemptToken, well: bool) {
-        env.log_event(format!(
-            "{run} under {token} ends {}",
-            if well { "well" } else { "badly" }
-        ));
+        env.log_event(format!("{run} under {token} ends {}", if well { "well" } else { "badly" }));
         let mut inner = self.inner();
         inner.ended.insert(token, well);
         inner.alive.remove(&token);
@@ -133,9 +128,7 @@ impl Recorder {
             return;
         };
         if silence < lease {
-            env.record_finding(format!(
-                "{run} under {token} is given up after {silence:?} of its lease of {lease:?}"
-            ));
+            env.record_finding(format!("{run} under {token} is given up after {silence:?} of its lease of {lease:?}"));
         }
         self.inner().alive.remove(&token);
     }
@@ -152,10 +145,7 @@ impl Recorder {
 
     /// Whether a process of this attempt runs.
     pub(crate) fn is_executing(&self, run: RunId, token: AttemptToken) -> bool {
-        self.inner()
-            .executing
-            .get(&run)
-            .is_some_and(|tokens| tokens.contains(&token))
+        self.inner().executing.get(&run).is_some_and(|tokens| tokens.contains(&token))
     }
 
     /// Returns the number of processes started.
@@ -171,11 +161,7 @@ impl Recorder {
     /// Compares the outcomes in the tables with the real ones.
     pub(crate) fn check_changes(&self, env: &Environment, changes: &[Change]) {
         for change in changes {
-            if let Change::Put {
-                table: Table::Meta,
-                value,
-                key,
-            } = change
+            if let Change::Put { table: Table::Meta, value, key } = change
                 && *key == Key::Meta.encode()
                 && let Ok(meta) = codec::decode::<SchedulerMetadata>(Kind::Meta, value)
             {
@@ -184,12 +170,7 @@ impl Recorder {
                     env.record_finding(format!("the time of the state is {ahead} ms ahead of true time"));
                 }
             }
-            let Change::Put {
-                table: Table::Runs,
-                value,
-                ..
-            } = change
-            else {
+            let Change::Put { table: Table::Runs, value, .. } = change else {
                 continue;
             };
             let Ok(run) = codec::decode::<Run>(Kind::Run, value) else {

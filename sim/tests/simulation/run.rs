@@ -103,18 +103,8 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
     let seats = actors.iter().cloned().map(WorkerHandle::new).collect();
     let answers = Arc::new(ClientHistory::default());
     (1..=chance.range(1, 4)).for_each(|number| Client::start(number, setup.nodes, focus, &answers));
-    let far = if chance.chance_permille(300) {
-        chance.range(1, setup.nodes + 1)
-    } else {
-        0
-    };
-    let targets = FaultInjector {
-        focus,
-        far,
-        env: env.clone(),
-        hosts: hosts.clone(),
-        seats,
-    };
+    let far = if chance.chance_permille(300) { chance.range(1, setup.nodes + 1) } else { 0 };
+    let targets = FaultInjector { focus, far, env: env.clone(), hosts: hosts.clone(), seats };
     // Some faults happen during the bootstrap.
     let end = Instant::now() + Duration::from_millis(chance.range(15_000, 45_000));
     for host in POLLER_HOSTS {
@@ -130,17 +120,12 @@ async fn simulate(seed: u64, mutant: Option<Mutant>) -> Outcome {
     sleep(Duration::from_millis(chance.range(0, 3_000))).await;
     answers.closing.store(true, Ordering::SeqCst);
     let rest_ms = wait_for_quiescence(&env, &targets, &recorder, &actors, &answers, healed).await;
-    let leader = hosts
-        .iter()
-        .find(|host| host.is_leader())
-        .and_then(|host| host.replica());
+    let leader = hosts.iter().find(|host| host.is_leader()).and_then(|host| host.replica());
     let checked = leader.map_or(Ok(0), |leader| {
         verdict::check_acknowledged_tasks(&env, &leader.view(), &answers, &recorder)?;
         answers.jobs.check(&env, &leader.view())
     });
-    let prefetched = checked
-        .inspect_err(|fault| env.record_finding(fault.to_string()))
-        .unwrap_or(0);
+    let prefetched = checked.inspect_err(|fault| env.record_finding(fault.to_string())).unwrap_or(0);
     Outcome {
         seed,
         findings: env.findings(),

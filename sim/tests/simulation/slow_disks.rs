@@ -17,11 +17,7 @@ fn run_on_clusters(nodes: u64, test: impl AsyncFn(&[Arc<Host>])) {
         block_on_seeded_runtime(seed, async {
             Environment::install(seed, None);
             // The log is purged all the time.
-            let setup = ClusterSetup {
-                nodes,
-                snapshot_entries: 5,
-                log_keep_entries: 2,
-            };
+            let setup = ClusterSetup { nodes, snapshot_entries: 5, log_keep_entries: 2 };
             let hosts: Vec<Arc<Host>> = (1..=setup.nodes).map(|id| Host::new(id, setup)).collect();
             for host in &hosts {
                 host.start().await;
@@ -45,10 +41,7 @@ async fn wait_for_leader(hosts: &[Arc<Host>], within: Duration) -> &Arc<Host> {
 #[test]
 fn leader_keeps_leadership_and_confirms_heartbeats_while_all_disks_are_slow() {
     run_on_clusters(3, async |hosts| {
-        let replica = wait_for_leader(hosts, Duration::from_secs(10))
-            .await
-            .replica()
-            .expect("it runs");
+        let replica = wait_for_leader(hosts, Duration::from_secs(10)).await.replica().expect("it runs");
         let before = replica.metrics();
         hosts.iter().for_each(|host| host.disk.slow_down(SLOW_SYNC_MS));
         let writer = replica.clone();
@@ -67,10 +60,7 @@ fn leader_keeps_leadership_and_confirms_heartbeats_while_all_disks_are_slow() {
         }
         writes.await.expect("all writes succeed");
         let after = replica.metrics();
-        assert!(
-            after.term == before.term && after.purged_index > before.purged_index,
-            "{after:?}"
-        );
+        assert!(after.term == before.term && after.purged_index > before.purged_index, "{after:?}");
     });
 }
 

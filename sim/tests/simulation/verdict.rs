@@ -38,11 +38,7 @@ pub(crate) fn find_pending_work(
     if busy > 0 {
         return Some(format!("{busy} clients wait for an answer"));
     }
-    let Some(leader) = hosts
-        .iter()
-        .find(|host| host.is_leader())
-        .and_then(|host| host.replica())
-    else {
+    let Some(leader) = hosts.iter().find(|host| host.is_leader()).and_then(|host| host.replica()) else {
         return Some("there is no leader".into());
     };
     let voters = leader.members().iter().filter(|member| member.voter).count();
@@ -104,11 +100,7 @@ fn find_orphaned_run(
             RunState::Running { token, .. } | RunState::Assigned { token, .. } => {
                 let since = run.attempts.last().map_or(0, |attempt| attempt.assigned_at.as_millis());
                 if !recorder.is_executing(run.id, token) && since + PROGRESS_TIMEOUT_MS < env.now_ms() {
-                    return Ok(Some(format!(
-                        "{} is {} and is not executed",
-                        run.id,
-                        run.state.as_str()
-                    )));
+                    return Ok(Some(format!("{} is {} and is not executed", run.id, run.state.as_str())));
                 }
             }
             // If the run is in the journal, the worker will report it. Otherwise it stays LOST.
@@ -243,10 +235,7 @@ fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, StorageFault> 
 fn read_runs(view: &impl View, id: TaskId) -> Result<Vec<Run>, StorageFault> {
     let (from, to) = Key::task_runs_range(id, 0);
     let pairs = view.scan(Table::Runs, &from, &to, RECORDS_MAX)?;
-    pairs
-        .iter()
-        .map(|(key, value)| decode_record(Table::Runs, key, Kind::Run, value))
-        .collect()
+    pairs.iter().map(|(key, value)| decode_record(Table::Runs, key, Kind::Run, value)).collect()
 }
 
 /// Checks that every occurrence of a recurring task has exactly one run.
@@ -258,30 +247,21 @@ fn check_occurrences(
     status: &TaskStatus,
     every_ms: u64,
 ) -> Result<(), StorageFault> {
-    let mut times: Vec<i64> = read_runs(view, id)?
-        .iter()
-        .filter(|run| run.child.is_none())
-        .map(|run| run.scheduled_at.as_millis())
-        .collect();
+    let mut times: Vec<i64> =
+        read_runs(view, id)?.iter().filter(|run| run.child.is_none()).map(|run| run.scheduled_at.as_millis()).collect();
     times.sort_unstable();
     let every = i64::try_from(every_ms).unwrap_or(1);
     for pair in times.windows(2) {
         if pair[1] - pair[0] != every {
             let gap = pair[1] - pair[0];
-            env.record_finding(format!(
-                "{} ({id}): two occurrences {gap} ms apart, and not {every}",
-                told.mark
-            ));
+            env.record_finding(format!("{} ({id}): two occurrences {gap} ms apart, and not {every}", told.mark));
             return Ok(());
         }
     }
     if let (NextRun::At(next), Some(last)) = (status.next, times.last())
         && next.as_millis() - last != every
     {
-        env.record_finding(format!(
-            "{} ({id}): the last occurrence is {last}, the next {next}",
-            told.mark
-        ));
+        env.record_finding(format!("{} ({id}): the last occurrence is {last}, the next {next}", told.mark));
     }
     Ok(())
 }
@@ -304,10 +284,7 @@ fn check_one_shot_task(
             env.record_finding(format!("{mark} ({id}) was due at {at} and has no run"));
         }
         (_, 0) if status.state.is_ended() => env.record_finding(format!("{mark} ({id}) has ended without a run")),
-        (_, 2..) => env.record_finding(format!(
-            "{mark} ({id}) was due once and has {} runs",
-            status.runs_created
-        )),
+        (_, 2..) => env.record_finding(format!("{mark} ({id}) was due once and has {} runs", status.runs_created)),
         _ => {}
     }
     for run in read_runs(view, id)? {

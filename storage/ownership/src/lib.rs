@@ -45,11 +45,7 @@ pub enum AccessError {
 type Result<T> = std::result::Result<T, AccessError>;
 
 fn io_error<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) -> AccessError + 'a {
-    move |source| AccessError::Io {
-        path: path.to_owned(),
-        action,
-        source,
-    }
+    move |source| AccessError::Io { path: path.to_owned(), action, source }
 }
 
 /// Restricts access to a data folder and its contents to the owner. Skips the contents of `exempt`, the subfolders with files of runs. If this
@@ -102,10 +98,7 @@ fn restrict_entries(folder: &Path, exempt: &[PathBuf]) -> Result<()> {
 }
 
 fn foreign_file_error(path: &Path, problem: impl Into<String>) -> AccessError {
-    AccessError::Foreign {
-        path: path.to_owned(),
-        problem: problem.into(),
-    }
+    AccessError::Foreign { path: path.to_owned(), problem: problem.into() }
 }
 
 fn is_owned_by_current_user(meta: &Metadata) -> bool {
@@ -116,11 +109,7 @@ fn is_owned_by_current_user(meta: &Metadata) -> bool {
 fn restrict_permissions(path: &Path, meta: &Metadata, exempt: &[PathBuf]) -> Result<()> {
     let mode = meta.mode() & 0o7777;
     let is_passable = meta.uid() == 0 && exempt.iter().any(|folder| folder.starts_with(path));
-    let removed = if is_passable {
-        READ_AND_WRITE_BITS
-    } else {
-        GROUP_AND_OTHER_BITS
-    };
+    let removed = if is_passable { READ_AND_WRITE_BITS } else { GROUP_AND_OTHER_BITS };
     if mode & removed == 0 || !is_owned_by_current_user(meta) {
         return Ok(());
     }
@@ -161,11 +150,7 @@ mod tests {
         }
         symlink("/etc/passwd", work.join("link")).unwrap();
         restrict_to_owner(dir.path(), std::slice::from_ref(&work)).unwrap();
-        let passable = if rustix::process::geteuid().is_root() {
-            0o2711
-        } else {
-            0o2700
-        };
+        let passable = if rustix::process::geteuid().is_root() { 0o2711 } else { 0o2700 };
         assert_eq!([dir.path(), &inner, &work].map(mode), [passable, 0o2700, passable]);
         assert_eq!(mode(&file), 0o600);
         assert_eq!(mode(&work.join("theirs")), 0o644, "files of tasks keep their mode");
@@ -190,9 +175,6 @@ mod tests {
         fs::remove_file(&link).unwrap();
         chown(dir.path(), Some(12), None).unwrap();
         let error = restrict_to_owner(dir.path(), &[]).unwrap_err().to_string();
-        assert!(
-            error.contains("belongs to user 12, but this process runs as user 0"),
-            "{error}"
-        );
+        assert!(error.contains("belongs to user 12, but this process runs as user 0"), "{error}");
     }
 }

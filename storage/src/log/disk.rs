@@ -31,9 +31,7 @@ pub(super) fn encode_entry_key(index: u64) -> [u8; 8] {
 
 impl LogDb {
     pub(super) fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
-        self.db
-            .cf_handle(name)
-            .ok_or_else(|| self.damaged_error(format!("column family {name:?} is missing")))
+        self.db.cf_handle(name).ok_or_else(|| self.damaged_error(format!("column family {name:?} is missing")))
     }
 
     pub(super) fn convert_error(&self, action: &'static str, e: &rocksdb::Error) -> StorageError {
@@ -55,21 +53,13 @@ impl LogDb {
 
     /// Adds the log summary after this batch.
     pub(super) fn put_summary(&self, batch: &mut WriteBatch, standing: &LogSummary) -> Result<()> {
-        batch.put_cf(
-            self.cf(LOG_META_COLUMN_FAMILY)?,
-            KEY_SUMMARY,
-            codec::encode(Kind::LogStanding, standing),
-        );
+        batch.put_cf(self.cf(LOG_META_COLUMN_FAMILY)?, KEY_SUMMARY, codec::encode(Kind::LogStanding, standing));
         Ok(())
     }
 
     /// Adds the last known committed position.
     pub(super) fn put_committed(&self, batch: &mut WriteBatch, committed: Option<LogPosition>) -> Result<()> {
-        batch.put_cf(
-            self.cf(LOG_META_COLUMN_FAMILY)?,
-            KEY_COMMITTED,
-            codec::encode(Kind::LogPosition, &committed),
-        );
+        batch.put_cf(self.cf(LOG_META_COLUMN_FAMILY)?, KEY_COMMITTED, codec::encode(Kind::LogPosition, &committed));
         Ok(())
     }
 
@@ -87,10 +77,7 @@ impl LogDb {
         options.set_iterate_lower_bound(encode_entry_key(standing.first).to_vec());
         options.set_readahead_size(READ_AHEAD_BYTES);
         options.fill_cache(false);
-        for item in self
-            .db
-            .iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, IteratorMode::Start)
-        {
+        for item in self.db.iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, IteratorMode::Start) {
             let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
             let next = inventory.summary().next;
             if *found != encode_entry_key(next) {
@@ -125,10 +112,7 @@ impl LogDb {
         let mut options = ReadOptions::default();
         options.set_iterate_range(from.to_vec()..encode_entry_key(before).to_vec());
         let mode = IteratorMode::From(&from, Direction::Forward);
-        for item in self
-            .db
-            .iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, mode)
-        {
+        for item in self.db.iterator_cf_opt(self.cf(LOG_ENTRIES_COLUMN_FAMILY)?, options, mode) {
             let (found, bytes) = item.map_err(|e| self.convert_error("read the log", &e))?;
             if *found != encode_entry_key(read.at) {
                 return Ok(Some(read.at));

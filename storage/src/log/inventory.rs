@@ -47,15 +47,8 @@ pub(super) fn hash_entry(index: u64, bytes: &[u8]) -> u64 {
 impl LogSummaryTracker {
     /// Returns the inventory of an empty log that begins where `standing` does. The caller then adds the entries found on disk.
     pub(super) fn empty_at(standing: &LogSummary) -> Self {
-        let standing = LogSummary {
-            next: standing.first,
-            sum: 0,
-            ..standing.clone()
-        };
-        Self {
-            standing,
-            prints: VecDeque::new(),
-        }
+        let standing = LogSummary { next: standing.first, sum: 0, ..standing.clone() };
+        Self { standing, prints: VecDeque::new() }
     }
 
     pub(super) fn summary(&self) -> &LogSummary {
@@ -130,11 +123,7 @@ mod tests {
     }
 
     fn position_at(index: u64) -> LogPosition {
-        LogPosition {
-            term: 1,
-            node: 1,
-            index,
-        }
+        LogPosition { term: 1, node: 1, index }
     }
 
     #[test]
@@ -146,10 +135,7 @@ mod tests {
         let mut inventory = inventory_with_entries(5..100);
         inventory.truncate(50);
         inventory.purge(position_at(19));
-        assert_eq!(
-            range_and_sum(&inventory),
-            (20, 50, inventory_with_entries(20..50).summary().sum)
-        );
+        assert_eq!(range_and_sum(&inventory), (20, 50, inventory_with_entries(20..50).summary().sum));
         inventory.truncate(7);
         assert_eq!(range_and_sum(&inventory), (7, 7, 0));
         let mut inventory = inventory_with_entries(5..9);
@@ -160,9 +146,7 @@ mod tests {
     #[test]
     fn swapped_altered_and_missing_entries_change_the_log_checksum() {
         let sum = |entries: &[(u64, &[u8])]| {
-            entries
-                .iter()
-                .fold(0u64, |sum, (i, bytes)| sum.wrapping_add(hash_entry(*i, bytes)))
+            entries.iter().fold(0u64, |sum, (i, bytes)| sum.wrapping_add(hash_entry(*i, bytes)))
         };
         let whole = sum(&[(1, b"a"), (2, b"b"), (3, b"c")]);
         assert_ne!(whole, sum(&[(1, b"b"), (2, b"a"), (3, b"c")]));

@@ -121,16 +121,9 @@ impl RocksLog {
             _context: ctx.clone(),
         });
         let writer = Writer::new(Arc::clone(&log), witness);
-        let spawned = thread::Builder::new()
-            .name("raft-log".to_owned())
-            .spawn(move || writer.run());
+        let spawned = thread::Builder::new().name("raft-log".to_owned()).spawn(move || writer.run());
         let writer = spawned.map_err(|e| StorageError::io(&log.disk.folder, "start writer thread", e))?;
-        Ok(Self {
-            handle: Arc::new(SharedLogOwner {
-                log,
-                writer: Some(writer),
-            }),
-        })
+        Ok(Self { handle: Arc::new(SharedLogOwner { log, writer: Some(writer) }) })
     }
 
     fn log(&self) -> &Log {
@@ -148,10 +141,7 @@ impl RocksLog {
         };
         let reply = changed.map(|change| {
             // Even then, wait for the earlier writes: the caller may rely on them.
-            let change = change.unwrap_or(Change::Append {
-                first: state.tail.next_index(),
-                entries: Vec::new(),
-            });
+            let change = change.unwrap_or(Change::Append { first: state.tail.next_index(), entries: Vec::new() });
             let (sender, reply) = oneshot::channel();
             // The receiver may be gone; that is not an error.
             log.enqueue_write(&mut state, change, Box::new(move |result| drop(sender.send(result))));
@@ -200,12 +190,7 @@ impl LogStore for RocksLog {
             if from >= next {
                 return Ok(None);
             }
-            if state
-                .inventory
-                .summary()
-                .purged
-                .is_some_and(|purged| from <= purged.index)
-            {
+            if state.inventory.summary().purged.is_some_and(|purged| from <= purged.index) {
                 return Err(StorageError::precondition_violated(
                     &folder,
                     format!("cannot remove entries from {from} on: they are already purged"),
@@ -229,10 +214,7 @@ impl LogStore for RocksLog {
             state.tail.purge(upto.index + 1);
             state.inventory.purge(upto);
             state.removals += 1;
-            Ok(Some(Change::Purge {
-                first,
-                upto: upto.index,
-            }))
+            Ok(Some(Change::Purge { first, upto: upto.index }))
         });
         Box::pin(ticket.wait())
     }
@@ -249,14 +231,7 @@ impl LogStore for RocksLog {
     }
 
     fn vote(&self) -> Option<Bytes> {
-        self.log()
-            .state
-            .lock()
-            .inventory
-            .summary()
-            .vote
-            .clone()
-            .map(Bytes::from)
+        self.log().state.lock().inventory.summary().vote.clone().map(Bytes::from)
     }
 
     fn last_purged_position(&self) -> Option<LogPosition> {
@@ -289,11 +264,7 @@ impl LogStore for RocksLog {
     }
 
     fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError {
-        StorageError::damaged(
-            &self.log().disk.folder,
-            format!("log entry {index}: {problem}"),
-            REMEDY_REJOIN,
-        )
+        StorageError::damaged(&self.log().disk.folder, format!("log entry {index}: {problem}"), REMEDY_REJOIN)
     }
 
     fn stats(&self) -> LogStats {
@@ -310,11 +281,7 @@ impl LogStore for RocksLog {
 impl Log {
     /// Queues a write whose change is already visible to readers.
     fn enqueue_write(&self, state: &mut LogState, change: Change, done: WriteCallback) {
-        debug_assert_eq!(
-            state.tail.next_index(),
-            state.inventory.summary().next,
-            "tail and inventory agree"
-        );
+        debug_assert_eq!(state.tail.next_index(), state.inventory.summary().next, "tail and inventory agree");
         let standing = state.inventory.next_write_summary();
         state.queue.push_back(QueuedWrite { standing, change, done });
         self.wake.notify_one();
@@ -323,9 +290,7 @@ impl Log {
 
 impl LogState {
     fn closed_error(&self) -> Option<StorageError> {
-        self.failure
-            .as_ref()
-            .map(|first| StorageError::Closed(Arc::new(first.clone())))
+        self.failure.as_ref().map(|first| StorageError::Closed(Arc::new(first.clone())))
     }
 
     /// Checks that entries follow the end of the log without a gap. Returns the index of the first.

@@ -27,13 +27,7 @@ pub(super) struct RangeRead {
 impl RangeRead {
     fn start(state: &LogState, from: u64, to: u64, budget: usize) -> Self {
         let at = from.max(state.inventory.summary().first);
-        Self {
-            at,
-            to: to.min(state.tail.next_index()),
-            budget,
-            removals: state.removals,
-            found: Vec::new(),
-        }
+        Self { at, to: to.min(state.tail.next_index()), budget, removals: state.removals, found: Vec::new() }
     }
 
     /// Adds the next entry, or returns false if it exceeds the remaining bytes. The first entry is always added.

@@ -33,32 +33,18 @@ impl SyncMarker {
         if files::read_optional(path)?.is_none() {
             return Ok(None);
         }
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(path)
-            .map_err(|e| StorageError::io(path, "open", e))?;
+        let file =
+            OpenOptions::new().read(true).write(true).open(path).map_err(|e| StorageError::io(path, "open", e))?;
         let slots = SLOT_OFFSETS.map(|offset| read_slot(&file, offset));
         let (seen, next) = match slots {
             [Some(a), Some(b)] if a >= b => (a, 1),
             [_, Some(b)] => (b, 0),
             [Some(a), None] => (a, 1),
             [None, None] => {
-                return Err(StorageError::damaged(
-                    path,
-                    "both records have a wrong checksum",
-                    REMEDY_REJOIN,
-                ));
+                return Err(StorageError::damaged(path, "both records have a wrong checksum", REMEDY_REJOIN));
             }
         };
-        Ok(Some((
-            Self {
-                file,
-                path: path.to_owned(),
-                next,
-            },
-            seen,
-        )))
+        Ok(Some((Self { file, path: path.to_owned(), next }, seen)))
     }
 
     /// Durably creates the witness of an empty log.
@@ -68,16 +54,9 @@ impl SyncMarker {
             bytes[offset as usize..][..SLOT_BYTES].copy_from_slice(&encode_slot(0));
         }
         files::replace_file_atomically(path, &bytes)?;
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .open(path)
-            .map_err(|e| StorageError::io(path, "open", e))?;
-        Ok(Self {
-            file,
-            path: path.to_owned(),
-            next: 0,
-        })
+        let file =
+            OpenOptions::new().read(true).write(true).open(path).map_err(|e| StorageError::io(path, "open", e))?;
+        Ok(Self { file, path: path.to_owned(), next: 0 })
     }
 
     /// Records that all writes up to `number` are durable.

@@ -28,12 +28,7 @@ fn memory_bytes(entry: &Entry) -> usize {
 impl Tail {
     /// Returns an empty tail for a log whose next entry is `next`.
     pub(super) fn new(next: u64, bytes_max: usize) -> Self {
-        Self {
-            next,
-            entries: VecDeque::new(),
-            bytes: 0,
-            bytes_max,
-        }
+        Self { next, entries: VecDeque::new(), bytes: 0, bytes_max }
     }
 
     /// Returns the index after the last entry of the log.
@@ -116,10 +111,7 @@ mod tests {
         t.evict(0);
         assert_eq!(t.first_index(), 5);
         t.evict(1);
-        assert_eq!(
-            (t.first_index(), t.get(5), t.get(6)),
-            (6, None, Some(&Bytes::from_static(b"b")))
-        );
+        assert_eq!((t.first_index(), t.get(5), t.get(6)), (6, None, Some(&Bytes::from_static(b"b"))));
         t.evict(3);
         assert_eq!((t.first_index(), t.next_index()), (7, 9));
     }

@@ -62,9 +62,7 @@ impl Writer {
     /// Runs until the last handle is dropped and the queue is empty, or until the first failure.
     pub(super) fn run(mut self) {
         // Runs on panics of callbacks too, so that no caller waits for a dead thread.
-        let _answer = CloseOnExit {
-            log: Arc::clone(&self.log),
-        };
+        let _answer = CloseOnExit { log: Arc::clone(&self.log) };
         while let Some(work) = self.next_batch() {
             let written = self.write(&work);
             match written {
@@ -115,11 +113,7 @@ impl Writer {
         let mut options = WriteOptions::default();
         // The commit marker alone needs no sync: a leader sends the position again.
         options.set_sync(last.is_some());
-        self.log
-            .disk
-            .db
-            .write_opt(batch, &options)
-            .map_err(|e| self.log.disk.convert_error("write the log", &e))?;
+        self.log.disk.db.write_opt(batch, &options).map_err(|e| self.log.disk.convert_error("write the log", &e))?;
         if let Some(standing) = last {
             self.witness.record_synced(standing.number)?;
             let elapsed = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
@@ -137,10 +131,7 @@ impl Writer {
                     batch.put_cf(log, encode_entry_key(index), bytes);
                     self.log.counters.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
                 }
-                self.log
-                    .counters
-                    .entries
-                    .fetch_add(entries.len() as u64, Ordering::Relaxed);
+                self.log.counters.entries.fetch_add(entries.len() as u64, Ordering::Relaxed);
             }
             Change::Vote => {}
             Change::Truncate { from, to } => batch.delete_range_cf(log, encode_entry_key(*from), encode_entry_key(*to)),
@@ -175,12 +166,7 @@ impl Writer {
         let Ok(cf) = self.log.disk.cf(LOG_ENTRIES_COLUMN_FAMILY) else {
             return;
         };
-        if let Err(e) = self
-            .log
-            .disk
-            .db
-            .delete_file_in_range_cf(cf, encode_entry_key(first), encode_entry_key(last))
-        {
+        if let Err(e) = self.log.disk.db.delete_file_in_range_cf(cf, encode_entry_key(first), encode_entry_key(last)) {
             // The entries are already deleted, so the next compaction frees the space.
             tracing::warn!(error = %e, "could not delete files of purged log entries");
         }

@@ -71,10 +71,7 @@ mod tests {
     fn record(data: &[u8]) -> Vec<u8> {
         let checked: Vec<u8> = [&[1], data].concat();
         let length = u16::try_from(data.len()).expect("a short record");
-        let header = [
-            &mask_checksum(crc32c::crc32c(&checked)).to_le_bytes()[..],
-            &length.to_le_bytes(),
-        ];
+        let header = [&mask_checksum(crc32c::crc32c(&checked)).to_le_bytes()[..], &length.to_le_bytes()];
         [header.concat(), checked].concat()
     }
 

@@ -62,10 +62,7 @@ impl Manifest {
             return Err(format!("invalid snapshot name {:?}", self.id));
         }
         if self.files.len() > FILES_MAX {
-            return Err(format!(
-                "the snapshot has {} files, maximum is {FILES_MAX}",
-                self.files.len()
-            ));
+            return Err(format!("the snapshot has {} files, maximum is {FILES_MAX}", self.files.len()));
         }
         let mut seen = BTreeSet::new();
         let mut total = 0u64;
@@ -77,9 +74,7 @@ impl Manifest {
             if !seen.insert(name) {
                 return Err(format!("duplicate file {name:?}"));
             }
-            total = total
-                .checked_add(file.size)
-                .ok_or("the total size of the files overflows")?;
+            total = total.checked_add(file.size).ok_or("the total size of the files overflows")?;
         }
         Ok(())
     }
@@ -91,11 +86,7 @@ impl Manifest {
 
     /// Returns the snapshot's name, log position and size.
     pub fn info(&self) -> SnapshotInfo {
-        SnapshotInfo {
-            id: self.id.clone(),
-            applied: self.applied.clone(),
-            total_bytes: self.total_bytes(),
-        }
+        SnapshotInfo { id: self.id.clone(), applied: self.applied.clone(), total_bytes: self.total_bytes() }
     }
 
     /// Returns the entry of a file.
@@ -156,37 +147,15 @@ mod tests {
     use crate::record::LogPosition;
 
     fn manifest(id: &str, names: &[&str], size: u64) -> Manifest {
-        let file = |name: &&str| ManifestFile {
-            name: (*name).to_owned(),
-            size,
-            sha256: [0; 32],
-        };
-        Manifest {
-            id: id.to_owned(),
-            applied: AppliedState::default(),
-            files: names.iter().map(file).collect(),
-        }
+        let file = |name: &&str| ManifestFile { name: (*name).to_owned(), size, sha256: [0; 32] };
+        Manifest { id: id.to_owned(), applied: AppliedState::default(), files: names.iter().map(file).collect() }
     }
 
     #[test]
     fn invalid_names_and_sizes_are_refused() {
-        assert_eq!(
-            manifest("7-1-ab", &["000012.sst", "MANIFEST-000005", "CURRENT"], 1).check(),
-            Ok(())
-        );
-        for bad in [
-            "",
-            ".",
-            "..",
-            "a/b",
-            "/etc/passwd",
-            "..\\x",
-            "a\0",
-            "SNAPSHOT",
-            "LOCK",
-            ".hidden",
-            &"x".repeat(97),
-        ] {
+        assert_eq!(manifest("7-1-ab", &["000012.sst", "MANIFEST-000005", "CURRENT"], 1).check(), Ok(()));
+        for bad in ["", ".", "..", "a/b", "/etc/passwd", "..\\x", "a\0", "SNAPSHOT", "LOCK", ".hidden", &"x".repeat(97)]
+        {
             assert!(manifest("7", &[bad], 1).check().is_err(), "{bad:?}");
         }
         for bad in ["", "..", "a/b", ".x"] {
@@ -199,22 +168,11 @@ mod tests {
     /// These bytes are in backups. If they differ, add a new version of the manifest instead of changing this one.
     #[test]
     fn encoding_is_stable() {
-        let position = LogPosition {
-            term: 7,
-            node: 0,
-            index: 42,
-        };
-        let file = ManifestFile {
-            name: "000012.sst".to_owned(),
-            size: 300,
-            sha256: [9; 32],
-        };
+        let position = LogPosition { term: 7, node: 0, index: 42 };
+        let file = ManifestFile { name: "000012.sst".to_owned(), size: 300, sha256: [9; 32] };
         let manifest = Manifest {
             id: "42-7-ab".to_owned(),
-            applied: AppliedState {
-                last: Some(position),
-                membership: vec![1, 2],
-            },
+            applied: AppliedState { last: Some(position), membership: vec![1, 2] },
             files: vec![file],
         };
         let golden = "24030734322d372d61620107002a020102010a3030303031322e737374fb2c010909090909090909090909090909090909090909090909\
@@ -243,25 +201,19 @@ mod tests {
             bytes[2..bytes.len() - 4].to_vec()
         };
         let seeds = [seed(&["000012.sst", "MANIFEST-000005", "CURRENT"]), seed(&[])];
-        sched_fuzz::run(
-            "manifest",
-            &seeds,
-            &["..", "/", "\0", "SNAPSHOT", "LOCK", "."],
-            |body| {
-                // Add a valid checksum, which random mutations would hardly ever produce.
-                let mut bytes = [&[Kind::Manifest as u8, 1][..], body].concat();
-                bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
-                match Manifest::decode(&bytes) {
-                    Ok(manifest) => {
-                        let plain =
-                            |name: &str| !name.is_empty() && !name.contains(['/', '\0']) && !name.starts_with('.');
-                        assert!(plain(&manifest.id) && manifest.files.iter().all(|file| plain(&file.name)));
-                        assert_eq!(Manifest::decode(&manifest.encode()).unwrap(), manifest);
-                        format!("read, {} bytes", manifest.total_bytes())
-                    }
-                    Err(problem) => problem,
+        sched_fuzz::run("manifest", &seeds, &["..", "/", "\0", "SNAPSHOT", "LOCK", "."], |body| {
+            // Add a valid checksum, which random mutations would hardly ever produce.
+            let mut bytes = [&[Kind::Manifest as u8, 1][..], body].concat();
+            bytes.extend_from_slice(&crc32c::crc32c(&bytes).to_le_bytes());
+            match Manifest::decode(&bytes) {
+                Ok(manifest) => {
+                    let plain = |name: &str| !name.is_empty() && !name.contains(['/', '\0']) && !name.starts_with('.');
+                    assert!(plain(&manifest.id) && manifest.files.iter().all(|file| plain(&file.name)));
+                    assert_eq!(Manifest::decode(&manifest.encode()).unwrap(), manifest);
+                    format!("read, {} bytes", manifest.total_bytes())
                 }
-            },
-        );
+                Err(problem) => problem,
+            }
+        });
     }
 }

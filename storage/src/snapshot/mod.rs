@@ -43,10 +43,7 @@ pub struct SnapshotInfo {
 impl StoredSnapshots {
     /// Combines the stored snapshots with the tables from which new ones are taken.
     pub(crate) fn with_state_tables(self, state: RocksState) -> RocksSnapshots {
-        RocksSnapshots {
-            stored: Arc::new(self),
-            state,
-        }
+        RocksSnapshots { stored: Arc::new(self), state }
     }
 }
 
@@ -54,8 +51,7 @@ impl Snapshots for RocksSnapshots {
     fn build(&self) -> Result<Arc<dyn SnapshotReader>> {
         let ctx = self.state.context();
         let scratch = ScratchDir::for_uncreated_path(
-            ctx.tmp
-                .join(format!("checkpoint-{:016x}", random_snapshot_suffix(&ctx.tmp)?)),
+            ctx.tmp.join(format!("checkpoint-{:016x}", random_snapshot_suffix(&ctx.tmp)?)),
         )?;
         let applied = self.state.checkpoint(scratch.path())?;
         Ok(Arc::new(self.store_checkpoint(scratch, applied)?))
@@ -97,10 +93,7 @@ impl RocksSnapshots {
     /// Returns a name that is unique in the cluster.
     fn new_snapshot_id(&self, applied: &AppliedState) -> Result<String> {
         let (index, term) = applied.last.map_or((0, 0), |last| (last.index, last.term));
-        Ok(format!(
-            "{index}-{term}-{:016x}",
-            random_snapshot_suffix(&self.stored.folder())?
-        ))
+        Ok(format!("{index}-{term}-{:016x}", random_snapshot_suffix(&self.stored.folder())?))
     }
 
     /// Hashes, syncs and stores the files of a checkpoint. Files of the previous snapshot are already synced, and keep their hashes.
@@ -111,10 +104,7 @@ impl RocksSnapshots {
             let (mut files, mut hashed) = (Vec::new(), Vec::new());
             for name in files::list_names(scratch.path())? {
                 let path = scratch.path().join(&name);
-                if let Some(file) = before
-                    .as_ref()
-                    .and_then(|before| before.find_hard_linked_file(&path, &name))
-                {
+                if let Some(file) = before.as_ref().and_then(|before| before.find_hard_linked_file(&path, &name)) {
                     files.push(file.clone());
                     continue;
                 }

@@ -39,29 +39,15 @@ impl IncomingSnapshot {
     /// See [`crate::Snapshots::begin_receive`].
     pub(super) fn begin(snapshots: &RocksSnapshots, manifest: Manifest) -> Result<Self> {
         let ctx = snapshots.stored.context();
-        manifest
-            .check()
-            .map_err(|problem| StorageError::precondition_violated(&snapshots.stored.folder(), problem))?;
-        check_free_space(
-            &ctx.tmp,
-            manifest.total_bytes(),
-            ctx.shared.options().disk_reserve_bytes,
-        )?;
-        let scratch = ScratchDir::new(
-            ctx.tmp
-                .join(format!("receive-{}", snapshots.new_snapshot_id(&manifest.applied)?)),
-        )?;
+        manifest.check().map_err(|problem| StorageError::precondition_violated(&snapshots.stored.folder(), problem))?;
+        check_free_space(&ctx.tmp, manifest.total_bytes(), ctx.shared.options().disk_reserve_bytes)?;
+        let scratch =
+            ScratchDir::new(ctx.tmp.join(format!("receive-{}", snapshots.new_snapshot_id(&manifest.applied)?)))?;
         for file in &manifest.files {
             let path = scratch.path().join(&file.name);
             File::create_new(&path).map_err(|e| StorageError::io(&path, "create", e))?;
         }
-        Ok(Self {
-            snapshots: snapshots.clone(),
-            manifest,
-            scratch,
-            open: None,
-            unsynced: 0,
-        })
+        Ok(Self { snapshots: snapshots.clone(), manifest, scratch, open: None, unsynced: 0 })
     }
 }
 
@@ -89,10 +75,7 @@ impl SnapshotWriter for IncomingSnapshot {
             let problem = format!("received a chunk of {file:?}, which is not in the snapshot's manifest");
             return Err(StorageError::precondition_violated(self.scratch.path(), problem));
         };
-        if offset
-            .checked_add(bytes.len() as u64)
-            .is_none_or(|end| end > known.size)
-        {
+        if offset.checked_add(bytes.len() as u64).is_none_or(|end| end > known.size) {
             let problem = format!(
                 "received a chunk of {} bytes at offset {offset}, but the file has {} bytes",
                 bytes.len(),
@@ -102,13 +85,9 @@ impl SnapshotWriter for IncomingSnapshot {
         }
         let open = match self.open.take() {
             Some((name, open)) if name == file => open,
-            _ => OpenOptions::new()
-                .write(true)
-                .open(&path)
-                .map_err(|e| StorageError::io(&path, "open", e))?,
+            _ => OpenOptions::new().write(true).open(&path).map_err(|e| StorageError::io(&path, "open", e))?,
         };
-        open.write_all_at(bytes, offset)
-            .map_err(|e| StorageError::io(&path, "write", e))?;
+        open.write_all_at(bytes, offset).map_err(|e| StorageError::io(&path, "write", e))?;
         self.unsynced += bytes.len();
         if self.unsynced >= SYNC_INTERVAL_BYTES {
             open.sync_data().map_err(|e| StorageError::io(&path, "sync", e))?;
@@ -129,11 +108,7 @@ impl SnapshotWriter for IncomingSnapshot {
             }
             files::sync_dir(folder)
         })?;
-        Ok(Box::new(VerifiedSnapshot {
-            snapshots: self.snapshots,
-            manifest: self.manifest,
-            scratch: self.scratch,
-        }))
+        Ok(Box::new(VerifiedSnapshot { snapshots: self.snapshots, manifest: self.manifest, scratch: self.scratch }))
     }
 }
 

@@ -51,25 +51,18 @@ impl StoredSnapshots {
             list.push(Arc::new(StoredSnapshot::load(ctx, folder.join(name))?));
         }
         list.sort_by_key(|s| s.sort_key());
-        let snapshots = Self {
-            context: ctx.clone(),
-            list: Mutex::new(list),
-        };
+        let snapshots = Self { context: ctx.clone(), list: Mutex::new(list) };
         snapshots.prune();
         Ok(snapshots)
     }
 
     pub(crate) fn newest(&self) -> Option<StoredReader> {
-        self.list.lock().last().map(|stored| StoredReader {
-            stored: Arc::clone(stored),
-        })
+        self.list.lock().last().map(|stored| StoredReader { stored: Arc::clone(stored) })
     }
 
     pub(super) fn find(&self, id: &str) -> Option<StoredReader> {
         let list = self.list.lock();
-        list.iter().find(|s| s.manifest.id == id).map(|stored| StoredReader {
-            stored: Arc::clone(stored),
-        })
+        list.iter().find(|s| s.manifest.id == id).map(|stored| StoredReader { stored: Arc::clone(stored) })
     }
 
     pub(super) fn folder(&self) -> PathBuf {
@@ -110,13 +103,7 @@ impl StoredSnapshots {
 impl StoredSnapshot {
     fn new(ctx: &GroupContext, folder: PathBuf, manifest: Manifest) -> Self {
         let (verified, replaced) = (Mutex::new(BTreeSet::new()), AtomicBool::new(false));
-        Self {
-            folder,
-            tmp: ctx.tmp.clone(),
-            manifest,
-            verified,
-            replaced,
-        }
+        Self { folder, tmp: ctx.tmp.clone(), manifest, verified, replaced }
     }
 
     /// Reads the manifest and checks that all files exist with the expected size. Contents are verified before their first use.
@@ -167,10 +154,7 @@ impl Drop for StoredSnapshot {
 impl StoredReader {
     /// Verifies all files against the manifest. `remedy` is for damaged ones.
     pub(crate) fn verify(&self, remedy: &'static str) -> Result<()> {
-        self.manifest()
-            .files
-            .iter()
-            .try_for_each(|file| self.verify_file(&file.name, remedy))
+        self.manifest().files.iter().try_for_each(|file| self.verify_file(&file.name, remedy))
     }
 
     /// Verifies a file against the manifest, once per process.
@@ -195,19 +179,13 @@ impl StoredReader {
     /// Returns the manifest's entry of a table file if `path` is a link to it. Its hash is known, because RocksDB never changes such files.
     pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
         let file = self.manifest().file(name).filter(|_| name.ends_with(".sst"))?;
-        let (own, other) = (
-            fs::metadata(self.stored.folder.join(name)).ok()?,
-            fs::metadata(path).ok()?,
-        );
+        let (own, other) = (fs::metadata(self.stored.folder.join(name)).ok()?, fs::metadata(path).ok()?);
         (own.dev() == other.dev() && own.ino() == other.ino()).then_some(file)
     }
 
     /// Marks all files as verified, after they have just been hashed.
     pub(super) fn mark_all_verified(&self) {
-        self.manifest()
-            .files
-            .iter()
-            .for_each(|file| self.mark_verified(&file.name));
+        self.manifest().files.iter().for_each(|file| self.mark_verified(&file.name));
     }
 
     pub(crate) fn folder(&self) -> &Path {
@@ -237,12 +215,9 @@ impl SnapshotReader for StoredReader {
         self.verify_file(file, REMEDY_DROP_SNAPSHOT)?;
         let path = self.stored.folder.join(file);
         let mut open = File::open(&path).map_err(|e| StorageError::io(&path, "open", e))?;
-        open.seek(SeekFrom::Start(offset))
-            .map_err(|e| StorageError::io(&path, "seek in", e))?;
+        open.seek(SeekFrom::Start(offset)).map_err(|e| StorageError::io(&path, "seek in", e))?;
         let mut bytes = Vec::new();
-        open.take(len as u64)
-            .read_to_end(&mut bytes)
-            .map_err(|e| StorageError::io(&path, "read", e))?;
+        open.take(len as u64).read_to_end(&mut bytes).map_err(|e| StorageError::io(&path, "read", e))?;
         Ok(Bytes::from(bytes))
     }
 }

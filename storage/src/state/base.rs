@@ -96,16 +96,11 @@ impl DatabaseSnapshotLayer {
 
     pub(super) fn get(&self, table: Table, key: &[u8], reach: ReadScope) -> Result<Option<Vec<u8>>> {
         let vacant = &self.vacant[table as usize];
-        if vacant
-            .get()
-            .is_some_and(|range| range.start.as_slice() <= key && key < range.end.as_slice())
-        {
+        if vacant.get().is_some_and(|range| range.start.as_slice() <= key && key < range.end.as_slice()) {
             return Ok(None);
         }
         let db = self.db();
-        let value = db
-            .db()?
-            .get_cf_opt(db.table_column_family(table)?, key, &self.options[reach as usize]);
+        let value = db.db()?.get_cf_opt(db.table_column_family(table)?, key, &self.options[reach as usize]);
         let value = value.map_err(|e| db.convert_error("read the tables", &e))?;
         if value.is_none() && vacant.get().is_none() && key < KEY_UPPER_BOUND.as_slice() {
             let range = match (self.empty_range_around(table, key, reach), reach) {
@@ -122,13 +117,7 @@ impl DatabaseSnapshotLayer {
     /// Returns the range between the neighbours of a key that does not exist.
     fn empty_range_around(&self, table: Table, key: &[u8], reach: ReadScope) -> Result<Range<Vec<u8>>> {
         let nearest = |from, to, is_descending| {
-            let query = ScanQuery {
-                table,
-                from,
-                to,
-                limit: 1,
-                is_descending,
-            };
+            let query = ScanQuery { table, from, to, limit: 1, is_descending };
             let mut options = snapshot_read_options(&self.snapshot, reach);
             options.set_max_skippable_internal_keys(TOMBSTONE_SKIPS_MAX);
             Ok(self.scan_with(options, query, &|_| false)?.pop().map(|(key, _)| key))
@@ -158,9 +147,7 @@ impl DatabaseSnapshotLayer {
         options.set_iterate_range(query.from.to_vec()..query.to.to_vec());
         let known = self.gaps.lock()[query.table as usize].clone();
         let mut scan = Scan {
-            iterator: db
-                .db()?
-                .raw_iterator_cf_opt(db.table_column_family(query.table)?, options),
+            iterator: db.db()?.raw_iterator_cf_opt(db.table_column_family(query.table)?, options),
             query,
             is_hidden,
             found: Vec::new(),

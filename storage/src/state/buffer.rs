@@ -168,13 +168,11 @@ impl Buffer {
     /// Returns the value of a key after a batch: `Some(None)` if it is deleted, `None` if it is unchanged.
     pub(super) fn get(&self, table: Table, key: &[u8], batch: BatchNumber) -> Option<Option<&[u8]>> {
         let newest = self.keys[table as usize].get(&InlineKey::new(key));
-        newest
-            .and_then(|newest| self.value_at_batch(*newest, batch))
-            .or_else(|| {
-                let mut ranges = self.deleted_ranges_at_batch(table, batch);
-                let is_deleted = ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
-                is_deleted.then_some(None)
-            })
+        newest.and_then(|newest| self.value_at_batch(*newest, batch)).or_else(|| {
+            let mut ranges = self.deleted_ranges_at_batch(table, batch);
+            let is_deleted = ranges.any(|range| range.from.as_slice() <= key && key < range.to.as_slice());
+            is_deleted.then_some(None)
+        })
     }
 
     /// Returns the pairs that this buffer has put up to a batch. The range must not be empty.
@@ -229,11 +227,7 @@ impl Buffer {
     /// Returns the changed keys of a table, in order.
     pub(super) fn net_changes(&self, table: Table) -> impl Iterator<Item = (&InlineKey, NetChange<'_>)> {
         self.keys[table as usize].iter().map(|(key, newest)| {
-            let was_put = || {
-                self.key_versions(*newest)
-                    .last()
-                    .is_some_and(|first| first.value.is_some())
-            };
+            let was_put = || self.key_versions(*newest).last().is_some_and(|first| first.value.is_some());
             let outcome = match self.value_at_batch(*newest, self.batches).flatten() {
                 Some(value) => NetChange::Put(value),
                 None if was_put() => NetChange::Transient,
@@ -258,11 +252,7 @@ mod tests {
     fn change(key: u8, value: Option<u8>) -> Change {
         let (table, key) = (TABLE, vec![key]);
         match value {
-            Some(value) => Change::Put {
-                table,
-                key,
-                value: vec![value],
-            },
+            Some(value) => Change::Put { table, key, value: vec![value] },
             None => Change::Delete { table, key },
         }
     }
@@ -288,17 +278,9 @@ mod tests {
 
     #[test]
     fn buffer_is_full_at_byte_deletion_or_range_limit() {
-        let range = Change::DeleteRange {
-            table: TABLE,
-            from: vec![1],
-            to: vec![2],
-        };
+        let range = Change::DeleteRange { table: TABLE, from: vec![1], to: vec![2] };
         for (change, bytes_max, expected) in [
-            (
-                change(7, Some(1)),
-                MEMORY_BYTES_PER_KEY + 10 * (1 + size_of::<KeyVersion>()),
-                10,
-            ),
+            (change(7, Some(1)), MEMORY_BYTES_PER_KEY + 10 * (1 + size_of::<KeyVersion>()), 10),
             (change(7, None), usize::MAX, DELETIONS_MAX),
             (range, usize::MAX, RANGE_DELETIONS_MAX),
         ] {

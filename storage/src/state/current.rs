@@ -29,10 +29,7 @@ impl CurrentFolderPointer {
                 Some(parse(&bytes).ok_or_else(damaged)?)
             }
         };
-        Ok(Self {
-            state: state.to_owned(),
-            number,
-        })
+        Ok(Self { state: state.to_owned(), number })
     }
 
     /// Returns the current number, or `None` if there are no tables yet or an operator removed them for a rebuild.

@@ -62,10 +62,7 @@ impl StateDb {
         let db = Self::open(ctx, folder, remedy)?;
         let (found, wanted) = (db.applied()?, &from.manifest().applied);
         if found != *wanted {
-            let problem = format!(
-                "the tables end at {:?}, but the manifest says {:?}",
-                found.last, wanted.last
-            );
+            let problem = format!("the tables end at {:?}, but the manifest says {:?}", found.last, wanted.last);
             return Err(StorageError::damaged(from.folder(), problem, remedy));
         }
         scratch.keep();
@@ -74,19 +71,12 @@ impl StateDb {
     }
 
     fn new(db: DB, folder: PathBuf, ctx: &GroupContext) -> Self {
-        Self {
-            db: Some(db),
-            folder,
-            remove_when_closed: AtomicBool::new(false),
-            _context: ctx.clone(),
-        }
+        Self { db: Some(db), folder, remove_when_closed: AtomicBool::new(false), _context: ctx.clone() }
     }
 
     pub(super) fn db(&self) -> Result<&DB> {
         // Only `drop` takes it.
-        self.db
-            .as_ref()
-            .ok_or_else(|| StorageError::precondition_violated(&self.folder, "the tables are closed"))
+        self.db.as_ref().ok_or_else(|| StorageError::precondition_violated(&self.folder, "the tables are closed"))
     }
 
     fn cf(&self, name: &'static str) -> Result<&ColumnFamily> {
@@ -117,37 +107,25 @@ impl StateDb {
     }
 
     pub(super) fn applied(&self) -> Result<AppliedState> {
-        let bytes = self
-            .db()?
-            .get(KEY_APPLIED)
-            .map_err(|e| self.convert_error("read the tables' log position", &e))?;
+        let bytes = self.db()?.get(KEY_APPLIED).map_err(|e| self.convert_error("read the tables' log position", &e))?;
         decode_applied(&self.folder, bytes, REMEDY_REBUILD)
     }
 
     fn flush(&self) -> Result<()> {
-        let names = Table::ALL
-            .iter()
-            .map(|t| t.name())
-            .chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
+        let names = Table::ALL.iter().map(|t| t.name()).chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
         let cfs = names.map(|name| self.cf(name)).collect::<Result<Vec<_>>>()?;
         let cfs: Vec<&&ColumnFamily> = cfs.iter().collect();
         let options = rocksdb::FlushOptions::default();
-        self.db()?
-            .flush_cfs_opt(&cfs, &options)
-            .map_err(|e| self.convert_error("flush the tables", &e))
+        self.db()?.flush_cfs_opt(&cfs, &options).map_err(|e| self.convert_error("flush the tables", &e))
     }
 
     /// Creates a checkpoint in a new folder and returns its log position.
     pub(crate) fn checkpoint(&self, ctx: &GroupContext, to: &Path) -> Result<AppliedState> {
         let checkpoint = Checkpoint::new(self.db()?).map_err(|e| self.convert_error("prepare a checkpoint", &e))?;
-        checkpoint
-            .create_checkpoint(to)
-            .map_err(|e| self.convert_error("create a checkpoint", &e))?;
+        checkpoint.create_checkpoint(to).map_err(|e| self.convert_error("create a checkpoint", &e))?;
         // Read the position from the checkpoint itself, so that it is right even if the tables were written in the meantime.
         let db = ctx.shared.open_state_read_only(to, REMEDY_REBUILD)?;
-        let bytes = db
-            .get(KEY_APPLIED)
-            .map_err(|e| self.convert_error("read the checkpoint's log position", &e))?;
+        let bytes = db.get(KEY_APPLIED).map_err(|e| self.convert_error("read the checkpoint's log position", &e))?;
         decode_applied(to, bytes, REMEDY_REBUILD)
     }
 

@@ -57,10 +57,8 @@ impl EmptyKeyRanges {
             return;
         }
         // Existing gaps do not touch each other, so the ones to merge are the last ones that begin at or before the new gap's end.
-        while let Some((start, (end, _))) = self
-            .ranges
-            .range::<[u8], _>((Unbounded, Included(to.as_slice())))
-            .next_back()
+        while let Some((start, (end, _))) =
+            self.ranges.range::<[u8], _>((Unbounded, Included(to.as_slice()))).next_back()
             && *end >= from
         {
             let start = start.clone();
@@ -73,11 +71,7 @@ impl EmptyKeyRanges {
         }
         self.ranges.insert(from, (to, saves));
         if self.ranges.len() > GAPS_MAX
-            && let Some(least) = self
-                .ranges
-                .iter()
-                .min_by_key(|(_, (_, saves))| *saves)
-                .map(|(start, _)| start.clone())
+            && let Some(least) = self.ranges.iter().min_by_key(|(_, (_, saves))| *saves).map(|(start, _)| start.clone())
         {
             self.ranges.remove(&least);
         }
@@ -129,22 +123,13 @@ mod tests {
     }
 
     fn ranges(known: &EmptyKeyRanges) -> Vec<(Vec<u8>, Vec<u8>)> {
-        known
-            .ranges
-            .iter()
-            .map(|(from, (to, _))| (from.clone(), to.clone()))
-            .collect()
+        known.ranges.iter().map(|(from, (to, _))| (from.clone(), to.clone())).collect()
     }
 
     #[test]
     fn adjacent_empty_ranges_are_merged() {
         assert_eq!(ranges(&gaps_from_ranges(&[(1, 3), (5, 7)])).len(), 2);
-        for joined in [
-            &[(1, 3), (3, 9)][..],
-            &[(3, 9), (1, 3)],
-            &[(1, 5), (2, 9)],
-            &[(2, 3), (5, 6), (1, 9)],
-        ] {
+        for joined in [&[(1, 3), (3, 9)][..], &[(3, 9), (1, 3)], &[(1, 5), (2, 9)], &[(2, 3), (5, 6), (1, 9)]] {
             assert_eq!(ranges(&gaps_from_ranges(joined)), [(key(1), key(9))], "{joined:?}");
         }
         assert_eq!(ranges(&gaps_from_ranges(&[(4, 4), (9, 2)])), []);
@@ -155,14 +140,8 @@ mod tests {
         let known = gaps_from_ranges(&[(10, 20), (30, 40)]);
         let end = |at| known.gap_end(&key(at)).map(<[u8]>::to_vec);
         let start = |at| known.gap_start(&key(at)).map(<[u8]>::to_vec);
-        assert_eq!(
-            [end(9), end(10), end(19), end(20)],
-            [None, Some(key(20)), Some(key(20)), None]
-        );
-        assert_eq!(
-            [start(10), start(11), start(20), start(21)],
-            [None, Some(key(10)), Some(key(10)), None]
-        );
+        assert_eq!([end(9), end(10), end(19), end(20)], [None, Some(key(20)), Some(key(20)), None]);
+        assert_eq!([start(10), start(11), start(20), start(21)], [None, Some(key(10)), Some(key(10)), None]);
         assert_eq!([end(35), start(35)], [Some(key(40)), Some(key(30))]);
     }
 
@@ -177,10 +156,7 @@ mod tests {
         assert_eq!(split, [(key(1), key(5)), (successor_key(&key(5)), key(900))]);
         let split = ranges(&split_gaps(&gaps, &(100..800).map(key).collect()));
         assert_eq!(split.len(), SPLIT_KEYS_MAX + 1);
-        assert_eq!(
-            (&split[0], &split[SPLIT_KEYS_MAX]),
-            (&(key(1), key(100)), &(successor_key(&key(799)), key(900)))
-        );
+        assert_eq!((&split[0], &split[SPLIT_KEYS_MAX]), (&(key(1), key(100)), &(successor_key(&key(799)), key(900))));
     }
 
     #[test]
@@ -194,9 +170,7 @@ mod tests {
                 gaps.insert_all(vec![FoundEmptyRange { from, to, skipped: 40 }]);
             }
             live.retain(|_| rng.random_bool(0.5));
-            let put: BTreeSet<_> = (0..rng.random_range(0..60))
-                .map(|_| key(rng.random_range(0..2000)))
-                .collect();
+            let put: BTreeSet<_> = (0..rng.random_range(0..60)).map(|_| key(rng.random_range(0..2000))).collect();
             gaps = split_gaps(&gaps, &put);
             live.extend(put);
             assert!(gaps.ranges.len() <= GAPS_MAX);

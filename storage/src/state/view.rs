@@ -70,13 +70,7 @@ impl LayeredView {
         if from >= to || limit == 0 {
             return Ok(Vec::new());
         }
-        let query = ScanQuery {
-            table,
-            from,
-            to,
-            limit,
-            is_descending,
-        };
+        let query = ScanQuery { table, from, to, limit, is_descending };
         let pairs = self.merge_layers(&self.buffers(), query, &|_| false);
         pairs.map_err(|e| StorageFault::Storage(e.to_string()))
     }
@@ -96,11 +90,7 @@ impl LayeredView {
         let mut rest = query;
         if let Some((last, _)) = pairs.get(limit - 1) {
             // Keys beyond it would be cut off.
-            *(if query.is_descending {
-                &mut rest.from
-            } else {
-                &mut rest.to
-            }) = last;
+            *(if query.is_descending { &mut rest.from } else { &mut rest.to }) = last;
         }
         let parts = buffer.read().undeleted_ranges(rest, batch);
         let is_hidden = |key: &[u8]| is_hidden(key) || buffer.read().get(table, key, batch).is_some();

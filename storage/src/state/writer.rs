@@ -42,14 +42,8 @@ impl Writer {
             sealed: SharedBuffer::new(Buffer::new(applied)),
             base: Arc::new(DatabaseSnapshotLayer::new(Arc::new(db))?),
         };
-        let write_back = BufferFlush {
-            written: OnceLock::from(Ok(layers.base.clone())),
-            layers: Arc::new(layers),
-        };
-        Ok(Self {
-            write_back: Arc::new(write_back),
-            thread: None,
-        })
+        let write_back = BufferFlush { written: OnceLock::from(Ok(layers.base.clone())), layers: Arc::new(layers) };
+        Ok(Self { write_back: Arc::new(write_back), thread: None })
     }
 
     pub(super) fn layers(&self) -> &Arc<Layers> {
@@ -76,10 +70,7 @@ impl Writer {
         base.inherit_empty_ranges(&self.layers().base, &self.layers().sealed.read());
         let sealed = self.layers().open.clone();
         let open = SharedBuffer::new(sealed.read().new_next_buffer());
-        let next = Arc::new(BufferFlush {
-            layers: Arc::new(Layers { open, sealed, base }),
-            written: OnceLock::new(),
-        });
+        let next = Arc::new(BufferFlush { layers: Arc::new(Layers { open, sealed, base }), written: OnceLock::new() });
         let before = std::mem::replace(&mut self.write_back, next.clone());
         let write = move || {
             // On this thread, because to free a buffer takes a millisecond.

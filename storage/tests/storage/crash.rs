@@ -51,11 +51,7 @@ impl Model {
         let next = self.next.max(1);
         match dice.random_range(0..100) {
             0..60 => {
-                let count = if dice.random_bool(0.1) {
-                    200
-                } else {
-                    dice.random_range(1..8)
-                };
+                let count = if dice.random_bool(0.1) { 200 } else { dice.random_range(1..8) };
                 let text =
                     |i: u64| Bytes::from(format!("{i} by {}: {}", self.ops, "y".repeat(self.ops as usize % 300)));
                 Op::Append((next..next + count).map(|i| (i, text(i))).collect())
@@ -100,12 +96,7 @@ impl Model {
 fn read_model(group: &RaftGroupStorage) -> Model {
     let entries: VecDeque<_> = group.log.read(0, u64::MAX, usize::MAX).unwrap().into();
     let (vote, purged) = (group.log.vote(), group.log.last_purged_position());
-    Model {
-        entries,
-        vote,
-        purged,
-        ..Model::default()
-    }
+    Model { entries, vote, purged, ..Model::default() }
 }
 
 /// Applies entries up to `last` to the tables, as the state machine would.
@@ -119,15 +110,10 @@ fn catch_up(group: &RaftGroupStorage, last: u64) {
 /// Receives the newest snapshot under a different name and installs it.
 fn install(group: &RaftGroupStorage, name: String) {
     let Some(reader) = group.snapshots.newest() else { return };
-    let manifest = Manifest {
-        id: name,
-        ..reader.manifest().clone()
-    };
+    let manifest = Manifest { id: name, ..reader.manifest().clone() };
     let mut writer = group.snapshots.begin_receive(manifest.clone()).unwrap();
     for file in &manifest.files {
-        writer
-            .write_chunk(&file.name, 0, &reader.read(&file.name, 0, usize::MAX).unwrap())
-            .unwrap();
+        writer.write_chunk(&file.name, 0, &reader.read(&file.name, 0, usize::MAX).unwrap()).unwrap();
     }
     writer.finish().unwrap().install().unwrap();
 }

@@ -47,11 +47,7 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
     assert_eq!(group.log.vote(), Some(Bytes::from_static(b"last vote")));
     assert_eq!(group.log.last_purged_position(), Some(position(PURGED_INDEX)));
     let found = group.log.read(0, u64::MAX, usize::MAX)?;
-    assert!(
-        found == long_entries(PURGED_INDEX + 1..LOG_END_INDEX),
-        "{} entries",
-        found.len()
-    );
+    assert!(found == long_entries(PURGED_INDEX + 1..LOG_END_INDEX), "{} entries", found.len());
     let view = group.state.view();
     let applied = group.state.applied_state()?.index().unwrap_or(0);
     assert!(
@@ -65,10 +61,7 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
         Err(panic) => {
             let said = panic.downcast_ref::<String>().cloned().unwrap_or_default();
             assert!(said.contains("damaged"), "{said}");
-            return group
-                .state
-                .write(Vec::new(), &applied_at(applied))
-                .and(Err(view_error(said)));
+            return group.state.write(Vec::new(), &applied_at(applied)).and(Err(view_error(said)));
         }
     }
     if let Some(reader) = group.snapshots.newest() {
@@ -83,11 +76,7 @@ fn open_and_verify(path: &Path) -> Result<(), StorageError> {
 }
 
 fn view_error(said: String) -> StorageError {
-    StorageError::Database {
-        path: PathBuf::from("view"),
-        action: "read the tables",
-        problem: said,
-    }
+    StorageError::Database { path: PathBuf::from("view"), action: "read the tables", problem: said }
 }
 
 fn all_files(path: &Path) -> Vec<PathBuf> {
@@ -170,9 +159,7 @@ fn damage_is_reported_or_repaired() {
             }
             let case = format!("{} {what}", relative.display());
             let outcome = catch_unwind(AssertUnwindSafe(|| open_and_verify(&copy)));
-            let Ok(outcome) = outcome else {
-                panic!("{case}: silent loss or panic")
-            };
+            let Ok(outcome) = outcome else { panic!("{case}: silent loss or panic") };
             let kind = file_kind(&relative);
             let count = kinds.entry(kind).or_default();
             match outcome {
@@ -181,10 +168,7 @@ fn damage_is_reported_or_repaired() {
                     count.1 += 1;
                     let said = e.to_string();
                     assert!(e.is_damage() || said.contains("damaged"), "{case}: {said}");
-                    assert!(
-                        said.contains(copy.to_str().unwrap()),
-                        "{case}: the error names no file: {said}"
-                    );
+                    assert!(said.contains(copy.to_str().unwrap()), "{case}: the error names no file: {said}");
                 }
             }
         }

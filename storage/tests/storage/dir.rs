@@ -29,18 +29,12 @@ fn the_folder_stays_locked_while_anything_is_open() {
     let tmp = temp_folder();
     let (dir, group) = open(tmp.path()).unwrap();
     assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })));
-    assert!(
-        matches!(dir.open_raft_group(0), Err(StorageError::Misuse { .. })),
-        "a group can be opened only once"
-    );
+    assert!(matches!(dir.open_raft_group(0), Err(StorageError::Misuse { .. })), "a group can be opened only once");
     drop(dir);
     assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })));
     let view = group.state.view();
     drop(group);
-    assert!(
-        matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })),
-        "a view keeps the folder locked"
-    );
+    assert!(matches!(DataDir::open(tmp.path()), Err(StorageError::InUse { .. })), "a view keeps the folder locked");
     drop(view);
     open(tmp.path()).unwrap();
 }
@@ -118,10 +112,7 @@ fn cache_and_buffer_sizes_add_up_to_memory_budget() {
         let buffers = 3 * options.log_buffer_bytes + 2 * options.state_buffer_bytes + 3 * options.write_back_bytes;
         let all = options.log_cache_bytes + options.block_cache_bytes + buffers;
         assert_eq!(all as u64, mib << 20);
-        assert!(
-            options.state_buffer_bytes >= 4 << 20 && options.block_cache_bytes >= 4 << 20,
-            "{options:?}"
-        );
+        assert!(options.state_buffer_bytes >= 4 << 20 && options.block_cache_bytes >= 4 << 20, "{options:?}");
         // What is in them must be applied again after a crash.
         assert!(options.state_buffer_bytes <= 128 << 20, "{options:?}");
     }

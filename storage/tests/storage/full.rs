@@ -19,10 +19,7 @@ fn large_entry(i: u64) -> Vec<(u64, Bytes)> {
 fn child() {
     let Ok(path) = std::env::var(CHILD_ENV_VAR) else { return };
     // A large write buffer, so that a log file reaches the limit before the buffer is flushed.
-    let options = StorageOptions {
-        log_buffer_bytes: 64 << 20,
-        ..small_options()
-    };
+    let options = StorageOptions { log_buffer_bytes: 64 << 20, ..small_options() };
     let dir = DataDir::open_with(Path::new(&path), options).unwrap();
     let log = dir.open_raft_group(0).unwrap().log;
     for i in 0..1000 {
@@ -32,10 +29,7 @@ fn child() {
         };
         println!("refused {first}");
         assert!(matches!(first, StorageError::Database { .. }), "{first}");
-        for again in [
-            append(&log, large_entry(i)).recv().unwrap(),
-            block_on(log.save_vote(Bytes::from_static(b"v"))),
-        ] {
+        for again in [append(&log, large_entry(i)).recv().unwrap(), block_on(log.save_vote(Bytes::from_static(b"v")))] {
             let closed = again.unwrap_err();
             assert!(matches!(closed, StorageError::Closed(_)), "{closed}");
         }
@@ -50,30 +44,16 @@ fn a_full_disk_closes_the_log_without_losing_entries() {
     let tmp = temp_folder();
     let exe = std::env::current_exe().unwrap();
     let script = "trap '' XFSZ; ulimit -f 4000; exec \"$0\" --exact full::child --nocapture --test-threads=1";
-    let out = Command::new("sh")
-        .arg("-c")
-        .arg(script)
-        .arg(exe)
-        .env(CHILD_ENV_VAR, tmp.path())
-        .output()
-        .unwrap();
+    let out = Command::new("sh").arg("-c").arg(script).arg(exe).env(CHILD_ENV_VAR, tmp.path()).output().unwrap();
     let said = String::from_utf8_lossy(&out.stdout);
     assert!(out.status.success(), "{said}\n{}", String::from_utf8_lossy(&out.stderr));
-    let acknowledged: Vec<u64> = said
-        .lines()
-        .filter_map(|l| l.split_once("ack ")?.1.parse().ok())
-        .collect();
+    let acknowledged: Vec<u64> = said.lines().filter_map(|l| l.split_once("ack ")?.1.parse().ok()).collect();
     assert!(acknowledged.len() > 20 && said.contains("refused"), "{said}");
     let (_dir, group) = open(tmp.path()).unwrap();
     let found = group.log.read(0, u64::MAX, usize::MAX).unwrap();
     let wanted: Vec<_> = acknowledged.iter().flat_map(|i| large_entry(*i)).collect();
     // Not `assert_eq`: the entries are long.
-    assert!(
-        found.starts_with(&wanted),
-        "{} entries of {}",
-        found.len(),
-        wanted.len()
-    );
+    assert!(found.starts_with(&wanted), "{} entries of {}", found.len(), wanted.len());
     // With free space, the node can continue.
     let next = found.len() as u64;
     append_and_wait(&group.log, large_entry(next));

@@ -22,10 +22,7 @@ fn entries_are_readable_before_they_are_durable_and_after_reopening() {
     }
     let (_dir, group) = open(tmp.path()).unwrap();
     let log = &group.log;
-    assert_eq!(
-        (log.first_index(), log.last_entry().unwrap()),
-        (Some(0), Some((99, entry(99))))
-    );
+    assert_eq!((log.first_index(), log.last_entry().unwrap()), (Some(0), Some((99, entry(99)))));
     assert_eq!(log.read(0, 200, usize::MAX).unwrap(), entries(0..100));
     assert_eq!(log.vote(), Some(Bytes::from_static(b"vote 2")));
     assert_eq!(log.committed(), Some(position(42)));
@@ -42,16 +39,9 @@ fn reads_are_limited_in_bytes_but_return_at_least_one_entry() {
     for from in [0, 10, 44, 45, 46, 47, 48] {
         assert_eq!(group.log.read(from, 50, 0).unwrap(), [big(from)], "from {from}");
         assert_eq!(group.log.read(from, 50, 1999).unwrap(), [big(from)], "from {from}");
-        assert_eq!(
-            group.log.read(from, 50, 2000).unwrap(),
-            [big(from), big(from + 1)],
-            "from {from}"
-        );
+        assert_eq!(group.log.read(from, 50, 2000).unwrap(), [big(from), big(from + 1)], "from {from}");
     }
-    assert_eq!(
-        group.log.read(40, 50, usize::MAX).unwrap(),
-        (40..50).map(big).collect::<Vec<_>>()
-    );
+    assert_eq!(group.log.read(40, 50, usize::MAX).unwrap(), (40..50).map(big).collect::<Vec<_>>());
     assert_eq!(group.log.read(50, 60, usize::MAX).unwrap(), []);
     assert_eq!(group.log.read(7, 7, usize::MAX).unwrap(), []);
     assert_eq!(group.log.read(9, 3, usize::MAX).unwrap(), []);
@@ -63,10 +53,7 @@ fn truncated_entries_are_removed_and_can_be_replaced() {
     let newer = |i: u64| (i, Bytes::from(format!("newer {i}")));
     let check = |log: &Arc<dyn sched_storage::LogStore>| {
         assert_eq!(log.read(0, 31, usize::MAX).unwrap(), entries(0..31));
-        assert_eq!(
-            log.read(31, 99, usize::MAX).unwrap(),
-            (31..40).map(newer).collect::<Vec<_>>()
-        );
+        assert_eq!(log.read(31, 99, usize::MAX).unwrap(), (31..40).map(newer).collect::<Vec<_>>());
         assert_eq!(log.last_entry().unwrap(), Some(newer(39)));
     };
     {
@@ -111,19 +98,13 @@ fn purged_entries_are_removed_and_the_log_continues() {
     {
         let (_dir, group) = open(tmp.path()).unwrap();
         let log = &group.log;
-        assert_eq!(
-            (log.first_index(), log.last_purged_position()),
-            (Some(101), Some(position(100)))
-        );
+        assert_eq!((log.first_index(), log.last_purged_position()), (Some(101), Some(position(100))));
         assert_eq!(log.read(0, 400, usize::MAX).unwrap(), entries(101..300));
         // A snapshot from a peer may end after the log.
         apply(&group.state, 101..=1000);
         block_on(log.purge(position(1000))).unwrap();
         assert_eq!((log.first_index(), log.last_entry().unwrap()), (None, None));
-        assert!(
-            append(log, entries(300..301)).recv().unwrap().is_err(),
-            "the next entry is 1001"
-        );
+        assert!(append(log, entries(300..301)).recv().unwrap().is_err(), "the next entry is 1001");
         append_and_wait(log, entries(1001..1005));
     }
     let (_dir, group) = open(tmp.path()).unwrap();
@@ -135,9 +116,7 @@ fn purging_frees_disk_space() {
     let tmp = temp_folder();
     let (_dir, group) = open(tmp.path()).unwrap();
     let on_disk = || {
-        let files = std::fs::read_dir(tmp.path().join("groups/0/log"))
-            .unwrap()
-            .map(|f| f.unwrap());
+        let files = std::fs::read_dir(tmp.path().join("groups/0/log")).unwrap().map(|f| f.unwrap());
         let tables = files.filter(|f| f.file_name().to_string_lossy().ends_with(".sst"));
         tables.filter_map(|f| f.metadata().ok()).map(|m| m.len()).sum::<u64>()
     };
@@ -199,19 +178,13 @@ fn writes_complete_in_the_order_of_the_calls() {
     drop(tell);
     assert_eq!(told.iter().last(), Some(1999));
     let stats = group.log.stats();
-    assert!(
-        stats.entries == 2000 && stats.syncs < 2000,
-        "writers share syncs: {stats:?}"
-    );
+    assert!(stats.entries == 2000 && stats.syncs < 2000, "writers share syncs: {stats:?}");
 }
 
 #[test]
 fn readers_never_see_mixed_entries_during_truncation() {
     let tmp = temp_folder();
-    let options = StorageOptions {
-        log_cache_bytes: 0,
-        ..small_options()
-    };
+    let options = StorageOptions { log_cache_bytes: 0, ..small_options() };
     let dir = DataDir::open_with(tmp.path(), options).unwrap();
     let log = dir.open_raft_group(0).unwrap().log;
     let text = |round: u64, i: u64| (i, Bytes::from(format!("{round:06} {i}")));
@@ -228,18 +201,13 @@ fn readers_never_see_mixed_entries_during_truncation() {
                 assert!(found.windows(2).all(|w| w[0].0 + 1 == w[1].0), "no gap");
                 let Some((first, bytes)) = found.first() else { continue };
                 assert_eq!(*first, 40);
-                assert!(
-                    found.iter().all(|(_, b)| of(b) == of(bytes)),
-                    "one round, complete or its beginning"
-                );
+                assert!(found.iter().all(|(_, b)| of(b) == of(bytes)), "one round, complete or its beginning");
                 assert!(of(bytes) >= last, "never backwards");
                 last = of(bytes);
             }
         }
     };
-    let threads: Vec<_> = (0..readers)
-        .map(|_| std::thread::spawn(read(log.clone(), Arc::clone(&start))))
-        .collect();
+    let threads: Vec<_> = (0..readers).map(|_| std::thread::spawn(read(log.clone(), Arc::clone(&start)))).collect();
     start.wait();
     for round in 1..=rounds {
         let cut = log.truncate_after(Some(39));

@@ -16,18 +16,11 @@ fn key(i: u64) -> Vec<u8> {
 }
 
 fn put(i: u64) -> Change {
-    Change::Put {
-        table: TABLE,
-        key: key(i),
-        value: i.to_le_bytes().to_vec(),
-    }
+    Change::Put { table: TABLE, key: key(i), value: i.to_le_bytes().to_vec() }
 }
 
 fn delete(i: u64) -> Change {
-    Change::Delete {
-        table: TABLE,
-        key: key(i),
-    }
+    Change::Delete { table: TABLE, key: key(i) }
 }
 
 /// Compares random scans of a view with the model.
@@ -39,22 +32,13 @@ fn assert_matches_model(view: &impl View, model: &MemTables, rng: &mut StdRng, k
     };
     for _ in 0..4 {
         let (from, to, limit) = (edge(rng), edge(rng), rng.random_range(0..40));
-        let (up, down) = (
-            view.scan(TABLE, &from, &to, limit),
-            view.scan_back(TABLE, &from, &to, limit),
-        );
+        let (up, down) = (view.scan(TABLE, &from, &to, limit), view.scan_back(TABLE, &from, &to, limit));
         assert!(up == model.scan(TABLE, &from, &to, limit), "{from:?}..{to:?}, {limit}");
-        assert!(
-            down == model.scan_back(TABLE, &from, &to, limit),
-            "back {from:?}..{to:?}, {limit}"
-        );
+        assert!(down == model.scan_back(TABLE, &from, &to, limit), "back {from:?}..{to:?}, {limit}");
         let key = key(rng.random_range(0..keys));
         assert_eq!(view.get(TABLE, &key), model.get(TABLE, &key), "{key:?}");
     }
-    assert!(
-        view.scan(TABLE, &[], KEY_UPPER_BOUND, 5) == model.scan(TABLE, &[], KEY_UPPER_BOUND, 5),
-        "the head"
-    );
+    assert!(view.scan(TABLE, &[], KEY_UPPER_BOUND, 5) == model.scan(TABLE, &[], KEY_UPPER_BOUND, 5), "the head");
 }
 
 /// Returns a batch that clears a key range, fills one, or changes a few keys.
@@ -64,16 +48,10 @@ fn random_batch(rng: &mut StdRng, keys: u64) -> Changes {
     match rng.random_range(0..8) {
         0..3 => (from..to).map(delete).collect(),
         3 => (from..to).map(put).collect(),
-        4 => vec![Change::DeleteRange {
-            table: TABLE,
-            from: key(from),
-            to: key(to),
-        }],
+        4 => vec![Change::DeleteRange { table: TABLE, from: key(from), to: key(to) }],
         // The same key twice in a batch, in either order.
         5 => vec![put(from), delete(from), delete(to), put(to)],
-        _ => (0..5)
-            .map(|_| if rng.random_bool(0.4) { put } else { delete }(rng.random_range(0..keys)))
-            .collect(),
+        _ => (0..5).map(|_| if rng.random_bool(0.4) { put } else { delete }(rng.random_range(0..keys))).collect(),
     }
 }
 
@@ -113,10 +91,8 @@ fn churn(state: &Arc<dyn StateStore>, rounds: u64, urgent: bool) -> Duration {
     let mut looking = Duration::ZERO;
     for round in 0..rounds {
         let from = base + round * ROUND;
-        let mut changes: Changes = (from..from + ROUND)
-            .map(|i| put(i + DEPTH))
-            .chain((from..from + ROUND).map(delete))
-            .collect();
+        let mut changes: Changes =
+            (from..from + ROUND).map(|i| put(i + DEPTH)).chain((from..from + ROUND).map(delete)).collect();
         if urgent {
             // An item that sorts before all others is added and removed.
             changes.push(put(round));
@@ -181,9 +157,6 @@ fn reading_first_queue_entry_stays_fast_after_many_removals() {
         let early = churn(&group.state, 200, urgent);
         let late = churn(&group.state, 2000, urgent) / 10;
         // Without gap tracking, later reads would skip a hundred thousand tombstones and take a hundred times as long.
-        assert!(
-            late < early * 8 + Duration::from_millis(20),
-            "urgent {urgent}: {early:?}, then {late:?}"
-        );
+        assert!(late < early * 8 + Duration::from_millis(20), "urgent {urgent}: {early:?}, then {late:?}");
     }
 }

@@ -56,10 +56,8 @@ fn table_file(manifest: &Manifest) -> &ManifestFile {
 }
 
 fn list_names(path: &Path) -> Vec<String> {
-    let mut names: Vec<_> = fs::read_dir(path)
-        .unwrap()
-        .map(|e| e.unwrap().file_name().to_string_lossy().into_owned())
-        .collect();
+    let mut names: Vec<_> =
+        fs::read_dir(path).unwrap().map(|e| e.unwrap().file_name().to_string_lossy().into_owned()).collect();
     names.sort();
     names
 }
@@ -70,10 +68,7 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
     let (_dir_a, from) = open(a.path()).unwrap();
     apply(&from.state, 1..=2000);
     let info = build(&from);
-    assert_eq!(
-        (info.applied.clone(), newest(&from)),
-        (applied_at(2000), Some(info.clone()))
-    );
+    assert_eq!((info.applied.clone(), newest(&from)), (applied_at(2000), Some(info.clone())));
     apply(&from.state, 2001..=2100);
     let state = b.path().join("groups/0/state");
     {
@@ -81,19 +76,11 @@ fn an_installed_snapshot_replaces_the_tables_without_affecting_readers() {
         apply(&to.state, 1..=30);
         let before = to.state.view();
         let received = send(&from, &to, &info).unwrap();
-        assert_eq!(
-            dump(&to.state.view()),
-            expected_tables(30),
-            "received, but not installed"
-        );
+        assert_eq!(dump(&to.state.view()), expected_tables(30), "received, but not installed");
         assert_eq!(received.install().unwrap(), info);
         assert_eq!(newest(&to), Some(info.clone()));
         assert_applied_up_to(&to, 2000);
-        assert_eq!(
-            dump(&before),
-            expected_tables(30),
-            "an existing reader sees the old tables"
-        );
+        assert_eq!(dump(&before), expected_tables(30), "an existing reader sees the old tables");
         assert_eq!(list_names(&state), ["1", "2", "CURRENT"]);
         drop(before);
         assert_eq!(list_names(&state), ["2", "CURRENT"], "removed with the last reader");
@@ -120,10 +107,7 @@ fn a_snapshot_of_empty_tables_can_be_installed() {
     let info = build(&from);
     apply(&to.state, 1..=5);
     send(&from, &to, &info).unwrap().install().unwrap();
-    assert_eq!(
-        (to.state.applied_state().unwrap().index(), dump(&to.state.view())),
-        (None, expected_tables(0))
-    );
+    assert_eq!((to.state.applied_state().unwrap().index(), dump(&to.state.view())), (None, expected_tables(0)));
 }
 
 #[test]
@@ -224,12 +208,7 @@ fn invalid_data_from_a_peer_is_refused() {
 
     let mut writer = to.snapshots.begin_receive(manifest.clone()).unwrap();
     let file = table_file(&manifest);
-    for (name, offset) in [
-        ("../IDENTITY", 0),
-        ("no-such-file", 0),
-        (&file.name, file.size),
-        (&file.name, u64::MAX),
-    ] {
+    for (name, offset) in [("../IDENTITY", 0), ("no-such-file", 0), (&file.name, file.size), (&file.name, u64::MAX)] {
         assert!(writer.write_chunk(name, offset, b"x").is_err(), "{name} at {offset}");
     }
     for file in &manifest.files {
@@ -303,12 +282,7 @@ fn a_file_that_was_damaged_since_the_last_snapshot_is_not_sent() {
     let reader = snapshot_reader(&group, &second.id);
     let e = reader.read(&name, 0, 10).unwrap_err();
     assert!(e.is_damage() && e.to_string().contains(&name), "{e}");
-    let new = reader
-        .manifest()
-        .files
-        .iter()
-        .rfind(|f| f.name.ends_with(".sst"))
-        .unwrap();
+    let new = reader.manifest().files.iter().rfind(|f| f.name.ends_with(".sst")).unwrap();
     assert_eq!(reader.read(&new.name, 0, usize::MAX).unwrap().len() as u64, new.size);
 }
 

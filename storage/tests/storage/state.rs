@@ -16,9 +16,7 @@ impl conformance::Store for DiskStore {
     type View = StateView;
 
     fn write(&mut self, changes: Changes) -> Result<(), StorageFault> {
-        self.state
-            .write(changes, &AppliedState::default())
-            .map_err(|e| StorageFault::Storage(e.to_string()))
+        self.state.write(changes, &AppliedState::default()).map_err(|e| StorageFault::Storage(e.to_string()))
     }
 
     fn view(&self) -> Result<StateView, StorageFault> {
@@ -31,10 +29,7 @@ fn tables_on_disk_pass_conformance_suite() {
     let make = || {
         let tmp = temp_folder();
         let (_, group) = open(tmp.path()).unwrap();
-        DiskStore {
-            state: group.state,
-            _tmp: tmp,
-        }
+        DiskStore { state: group.state, _tmp: tmp }
     };
     conformance::run(make).unwrap();
 }
@@ -80,8 +75,7 @@ fn a_view_is_consistent_during_writes() {
                 let view = group.state.view();
                 let newest = |table| {
                     let last = view.scan_back(table, b"", KEY_UPPER_BOUND, 1).unwrap();
-                    last.first()
-                        .map_or(0, |(k, _)| u64::from_be_bytes(k[..].try_into().unwrap()))
+                    last.first().map_or(0, |(k, _)| u64::from_be_bytes(k[..].try_into().unwrap()))
                 };
                 // Each batch writes to both.
                 assert_eq!(newest(Table::Waiting), newest(Table::Tasks));
@@ -105,11 +99,7 @@ fn missing_tables_are_rebuilt_from_an_unpurged_log() {
     }
     std::fs::remove_dir_all(tmp.path().join("groups/0/state")).unwrap();
     let (_dir, group) = open(tmp.path()).unwrap();
-    assert_eq!(
-        group.state.applied_state().unwrap(),
-        AppliedState::default(),
-        "all entries are to be applied again"
-    );
+    assert_eq!(group.state.applied_state().unwrap(), AppliedState::default(), "all entries are to be applied again");
     assert_eq!(group.log.read(0, 10, usize::MAX).unwrap(), entries(0..10));
 }
 

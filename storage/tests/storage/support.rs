@@ -33,9 +33,7 @@ pub(crate) fn small_options() -> StorageOptions {
 /// Creates a test folder, in memory if possible: there, syncs cost nothing and SIGKILL loses nothing. These tests do not cover power
 /// failures.
 pub(crate) fn temp_folder() -> tempfile::TempDir {
-    tempfile::tempdir_in("/dev/shm")
-        .or_else(|_| tempfile::tempdir())
-        .unwrap()
+    tempfile::tempdir_in("/dev/shm").or_else(|_| tempfile::tempdir()).unwrap()
 }
 
 pub(crate) fn open(path: &Path) -> Result<(DataDir, RaftGroupStorage), StorageError> {
@@ -93,38 +91,20 @@ pub(crate) fn append_and_wait(log: &Arc<dyn LogStore>, entries: Vec<(u64, Bytes)
 }
 
 pub(crate) fn position(index: u64) -> LogPosition {
-    LogPosition {
-        term: 1,
-        node: 7,
-        index,
-    }
+    LogPosition { term: 1, node: 7, index }
 }
 
 pub(crate) fn applied_at(index: u64) -> AppliedState {
-    AppliedState {
-        last: Some(position(index)),
-        membership: b"members".to_vec(),
-    }
+    AppliedState { last: Some(position(index)), membership: b"members".to_vec() }
 }
 
 /// Returns the changes of entry `index`: a function of the index, over several tables, including deletions.
 pub(crate) fn changes(index: u64) -> Changes {
     let key = |i: u64| i.to_be_bytes().to_vec();
-    let put = |table, i: u64| Change::Put {
-        table,
-        key: key(i),
-        value: format!("{index}").repeat(20).into_bytes(),
-    };
-    let mut changes = vec![
-        put(Table::Tasks, index),
-        put(Table::Waiting, index),
-        put(Table::Meta, 0),
-    ];
+    let put = |table, i: u64| Change::Put { table, key: key(i), value: format!("{index}").repeat(20).into_bytes() };
+    let mut changes = vec![put(Table::Tasks, index), put(Table::Waiting, index), put(Table::Meta, 0)];
     if index >= 3 {
-        changes.push(Change::Delete {
-            table: Table::Waiting,
-            key: key(index - 3),
-        });
+        changes.push(Change::Delete { table: Table::Waiting, key: key(index - 3) });
     }
     if index.is_multiple_of(50) {
         changes.push(Change::DeleteRange {
@@ -145,10 +125,7 @@ pub(crate) fn apply(state: &Arc<dyn StateStore>, range: std::ops::RangeInclusive
 
 /// Returns the contents of all tables of a view.
 pub(crate) fn dump(view: &impl View) -> Vec<Vec<Pair>> {
-    Table::ALL
-        .iter()
-        .map(|table| view.scan(*table, b"", KEY_UPPER_BOUND, 1_000_000).unwrap())
-        .collect()
+    Table::ALL.iter().map(|table| view.scan(*table, b"", KEY_UPPER_BOUND, 1_000_000).unwrap()).collect()
 }
 
 /// Returns the expected contents of all tables after applying the entries up to `last`.

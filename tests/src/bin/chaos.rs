@@ -41,27 +41,17 @@ fn main() -> Result<ExitCode> {
     if sandbox::is_inside() {
         return run_inside_sandbox(&flags);
     }
-    Ok(if run_scenarios(&flags)? {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(if run_scenarios(&flags)? { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Runs one scenario and writes its outcome to a file.
 fn run_inside_sandbox(flags: &Flags) -> Result<ExitCode> {
-    let (mixes, seed, folder) = (
-        select_mixes(&flags.mixes)?,
-        flags.seed.context("inside, --seed is given")?,
-        output_folder()?,
-    );
+    let (mixes, seed, folder) =
+        (select_mixes(&flags.mixes)?, flags.seed.context("inside, --seed is given")?, output_folder()?);
     let [mix] = mixes.as_slice() else {
         bail!("inside, one scenario is given");
     };
-    let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(2)
-        .enable_all()
-        .build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build()?;
     let outcome = runtime.block_on(chaos::run(mix, Duration::from_secs(flags.seconds), seed, &folder));
     let outcome = outcome.map_err(|error| format!("{error:#}"));
     std::fs::write(outcome_file(&folder, mix, seed), serde_json::to_vec(&outcome)?)?;
@@ -114,14 +104,7 @@ fn run_in_new_sandbox(mix: &Mix, seed: u64, seconds: u64, folder: &Path) -> Resu
     if file.exists() {
         std::fs::remove_file(&file)?;
     }
-    let arguments = [
-        "--mixes",
-        mix.name,
-        "--seed",
-        &seed.to_string(),
-        "--seconds",
-        &seconds.to_string(),
-    ];
+    let arguments = ["--mixes", mix.name, "--seed", &seed.to_string(), "--seconds", &seconds.to_string()];
     let status = sandbox::enter(&arguments.map(str::to_owned))?;
     ensure!(status.success(), "ended with {status}, see above");
     let outcome = std::fs::read(&file).with_context(|| file.display().to_string())?;
@@ -130,10 +113,7 @@ fn run_in_new_sandbox(mix: &Mix, seed: u64, seconds: u64, folder: &Path) -> Resu
 }
 
 fn select_mixes(names: &[String]) -> Result<Vec<Mix>> {
-    let unknown: Vec<_> = names
-        .iter()
-        .filter(|name| MIXES.iter().all(|mix| mix.name != **name))
-        .collect();
+    let unknown: Vec<_> = names.iter().filter(|name| MIXES.iter().all(|mix| mix.name != **name)).collect();
     ensure!(unknown.is_empty(), "no such scenario: {unknown:?}; --list shows them");
     let wanted = |mix: &Mix| names.is_empty() || names.iter().any(|name| name == mix.name);
     Ok(MIXES.into_iter().filter(wanted).collect())

@@ -35,10 +35,7 @@ fn main() -> ExitCode {
         match check(file) {
             Ok(report) => {
                 if arguments.json {
-                    println!(
-                        "{}",
-                        serde_json::json!({ "file": file, "verdict": report.verdict(), "report": report })
-                    );
+                    println!("{}", serde_json::json!({ "file": file, "verdict": report.verdict(), "report": report }));
                 } else {
                     println!("{}: {report}", file.display());
                 }
@@ -48,11 +45,7 @@ fn main() -> ExitCode {
                     Verdict::Rejected => 3,
                     Verdict::Passed => 0,
                 };
-                worst = if worst == 1 || status == 1 {
-                    1
-                } else {
-                    status.max(worst)
-                };
+                worst = if worst == 1 || status == 1 { 1 } else { status.max(worst) };
             }
             Err(error) => {
                 eprintln!("sched-check: {error:#}");

@@ -33,17 +33,10 @@ async fn main() -> Result<ExitCode> {
 
 async fn run(flags: Flags) -> Result<ExitCode> {
     let soaked = soak::soak(Duration::from_secs(60 * flags.minutes)).await?;
-    let file = binaries::folder()?
-        .parent()
-        .context("the build folder has a parent")?
-        .join("soak.json");
+    let file = binaries::folder()?.parent().context("the build folder has a parent")?.join("soak.json");
     std::fs::write(&file, serde_json::to_vec(&soaked)?).with_context(|| file.display().to_string())?;
     eprintln!("written: {}", file.display());
-    Ok(if print_table(&soaked) {
-        ExitCode::SUCCESS
-    } else {
-        ExitCode::FAILURE
-    })
+    Ok(if print_table(&soaked) { ExitCode::SUCCESS } else { ExitCode::FAILURE })
 }
 
 /// Prints the table and returns whether all limits were kept.
@@ -51,12 +44,7 @@ fn print_table(soaked: &SoakResult) -> bool {
     let growth = |what, limit: f64, unit, value: fn(&ResourceSample) -> f64| {
         let (slope, (least, most)) = (soaked.slope_percent_per_hour(value), soaked.range(value));
         let measured = format!("{slope:.1} % an hour, {least:.0} to {most:.0} {unit}");
-        (
-            what,
-            format!("grows by at most {limit} % an hour"),
-            measured,
-            slope <= limit,
-        )
+        (what, format!("grows by at most {limit} % an hour"), measured, slope <= limit)
     };
     let disk = soaked.range(|look| look.disk_mib);
     println!(
@@ -70,12 +58,7 @@ fn print_table(soaked: &SoakResult) -> bool {
         soaked.runs_failed,
     );
     let rows = [
-        growth(
-            "resident memory of the node that is never killed",
-            RESIDENT_SLOPE_MAX,
-            "MiB",
-            |look| look.resident_mib,
-        ),
+        growth("resident memory of the node that is never killed", RESIDENT_SLOPE_MAX, "MiB", |look| look.resident_mib),
         growth("its open files", FILES_SLOPE_MAX, "files", |look| look.files as f64),
         (
             "its data folder",
@@ -83,18 +66,8 @@ fn print_table(soaked: &SoakResult) -> bool {
             format!("{:.1} to {:.1} MiB", disk.0, disk.1),
             disk.1 <= disk.0 * DISK_RATIO_MAX,
         ),
-        (
-            "calls that failed in 30 s",
-            "0".to_owned(),
-            soaked.failed.to_string(),
-            soaked.failed == 0,
-        ),
-        (
-            "runs that failed",
-            "0".to_owned(),
-            soaked.runs_failed.to_string(),
-            soaked.runs_failed == 0,
-        ),
+        ("calls that failed in 30 s", "0".to_owned(), soaked.failed.to_string(), soaked.failed == 0),
+        ("runs that failed", "0".to_owned(), soaked.runs_failed.to_string(), soaked.runs_failed == 0),
     ];
     println!("\n| what | promised | measured |\n|---|---|---|");
     for (what, promised, measured, kept) in &rows {

@@ -14,9 +14,7 @@ impl Applications {
     /// # Errors
     /// The cluster creates no token, or Python is not set up.
     pub(super) async fn start(cluster: &Cluster, seed: u64) -> Result<Self> {
-        let token = cluster
-            .cli_ok(&["token", "create", "jobs", "--role", "app", "--program"])
-            .await?;
+        let token = cluster.cli_ok(&["token", "create", "jobs", "--role", "app", "--program"]).await?;
         let child = Command::new(binaries::repository().join(".tools/python/bin/python"))
             .arg(binaries::repository().join("clients/conformance/chaos_load.py"))
             .arg(cluster.folder())
@@ -27,9 +25,7 @@ impl Applications {
             .stdout(Stdio::piped())
             .kill_on_drop(true)
             .spawn();
-        Ok(Self(
-            child.context("starting Python; `scripts/setup.sh client` installs it")?,
-        ))
+        Ok(Self(child.context("starting Python; `scripts/setup.sh client` installs it")?))
     }
 
     /// Ends the load by closing its input, waits for its jobs, and returns the violations.
@@ -39,10 +35,6 @@ impl Applications {
     pub(super) async fn finish(self) -> Result<Vec<String>> {
         let output = self.0.wait_with_output().await?;
         let failure = (!output.status.success()).then(|| format!("the load of jobs ended with {}", output.status));
-        Ok(String::from_utf8_lossy(&output.stdout)
-            .lines()
-            .map(str::to_owned)
-            .chain(failure)
-            .collect())
+        Ok(String::from_utf8_lossy(&output.stdout).lines().map(str::to_owned).chain(failure).collect())
     }
 }

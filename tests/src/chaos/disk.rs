@@ -83,10 +83,7 @@ impl Disk {
         let mut size = balloon.metadata()?.len();
         let mut most = u64::MAX;
         loop {
-            let more = self
-                .free_bytes()?
-                .saturating_sub(left_bytes.max(FULL_DISK_FREE_BYTES))
-                .min(most);
+            let more = self.free_bytes()?.saturating_sub(left_bytes.max(FULL_DISK_FREE_BYTES)).min(most);
             if more <= FULL_DISK_FREE_BYTES {
                 return Ok(());
             }

@@ -39,10 +39,7 @@ impl World {
         let latest = self.faults.iter().rev().take(4).map(|fault| {
             let ago_ms = now_ms - fault.applied_at_ms;
             let healed = fault.healed_at_ms.map(|at_ms| now_ms - at_ms);
-            format!(
-                "{:?} of {} {ago_ms} ms ago, healed {healed:?} ms ago",
-                fault.kind, fault.target
-            )
+            format!("{:?} of {} {ago_ms} ms ago, healed {healed:?} ms ago", fault.kind, fault.target)
         });
         format!("newest faults: {}", latest.collect::<Vec<_>>().join("; "))
     }
@@ -50,11 +47,7 @@ impl World {
     /// Records evidence of a fault.
     pub(super) fn record_evidence(&mut self, fault: FaultId, kind: EvidenceKind, detail: impl Into<String>) {
         let at_ms = self.clock.now_ms();
-        self.faults[fault.0].evidence.push(Evidence {
-            at_ms,
-            kind,
-            detail: detail.into(),
-        });
+        self.faults[fault.0].evidence.push(Evidence { at_ms, kind, detail: detail.into() });
     }
 
     /// Records the end of a fault.
@@ -64,10 +57,7 @@ impl World {
 
     /// Returns the names of nodes, for display.
     pub(super) fn node_names(&self, nodes: &[usize]) -> String {
-        let names: Vec<&str> = nodes
-            .iter()
-            .map(|node| self.cluster.nodes[*node].name.as_str())
-            .collect();
+        let names: Vec<&str> = nodes.iter().map(|node| self.cluster.nodes[*node].name.as_str()).collect();
         names.join(",")
     }
 
@@ -81,10 +71,7 @@ impl World {
         for node in nodes {
             self.kill_survivors(*node)?;
         }
-        self.measured.deaths.push(Death {
-            at_ms,
-            with_leader: nodes.contains(&leader),
-        });
+        self.measured.deaths.push(Death { at_ms, with_leader: nodes.contains(&leader) });
         Ok(killed)
     }
 
@@ -95,11 +82,7 @@ impl World {
     pub(super) fn kill_survivors(&mut self, node: usize) -> Result<()> {
         let from_ms = self.clock.now_ms();
         procfs::kill_survivors(&self.cluster.nodes[node].data)?;
-        self.deaths.push(checker::Death {
-            worker: self.node_names(&[node]),
-            from_ms,
-            to_ms: self.clock.now_ms(),
-        });
+        self.deaths.push(checker::Death { worker: self.node_names(&[node]), from_ms, to_ms: self.clock.now_ms() });
         Ok(())
     }
 
@@ -198,11 +181,7 @@ impl World {
         let packets = self.network.cut_packets()?;
         // Without dropped packets there was no partition, and the history is rejected.
         if packets > 0 {
-            self.record_evidence(
-                fault,
-                EvidenceKind::TrafficBlocked,
-                format!("{packets} packets dropped"),
-            );
+            self.record_evidence(fault, EvidenceKind::TrafficBlocked, format!("{packets} packets dropped"));
         }
         self.network.heal()?;
         self.cluster.wait_until_ready().await?;
@@ -216,10 +195,7 @@ impl World {
     /// The node does not read the new time.
     pub(super) async fn set_clock(&mut self, node: usize, ahead_ms: i64) -> Result<FaultId> {
         let before = self.shims[node].clock_reads()?;
-        let fault = self.begin_fault(
-            FaultKind::ClockJump,
-            format!("{} by {ahead_ms} ms", self.node_names(&[node])),
-        );
+        let fault = self.begin_fault(FaultKind::ClockJump, format!("{} by {ahead_ms} ms", self.node_names(&[node])));
         self.shims[node].set_clock(ahead_ms)?;
         let (shim, running) = (&self.shims[node], self.cluster.nodes[node].api_as_member()?);
         let (reads, says) = eventually("the node reads the other clock", EVIDENCE_TIMEOUT, async || {
@@ -252,10 +228,7 @@ impl World {
         ensure!(!status.success(), "{name} ended with {status}, expected a failure");
         ensure!(!said.contains("panicked at"), "{name} panicked:\n{said}");
         let found = words.iter().any(|word| said.contains(word));
-        ensure!(
-            found,
-            "{name} ended with {status} and logged none of {words:?}:\n{said}"
-        );
+        ensure!(found, "{name} ended with {status} and logged none of {words:?}:\n{said}");
         Ok((status, said))
     }
 }

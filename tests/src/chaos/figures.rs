@@ -68,13 +68,7 @@ impl Figures {
     /// Formats the table as Markdown.
     pub fn table(&self) -> String {
         let mut text = "| what | promised | measured | |\n|---|---|---|---|\n".to_owned();
-        for Row {
-            what,
-            promised,
-            measured,
-            kept,
-        } in self.rows()
-        {
+        for Row { what, promised, measured, kept } in self.rows() {
             let kept = if kept { "" } else { "NOT KEPT" };
             // Writing to a string cannot fail.
             let _ = writeln!(text, "| {what} | {promised} | {measured} | {kept} |");
@@ -85,16 +79,12 @@ impl Figures {
     /// Counts violations of these classes over all scenarios.
     fn count_violations(&self, classes: &[ViolationClass]) -> u64 {
         let counts = self.outcomes.iter().map(|outcome| outcome.report.by_class());
-        counts
-            .map(|counts| classes.iter().map(|class| counts[class]).sum::<u64>())
-            .sum()
+        counts.map(|counts| classes.iter().map(|class| counts[class]).sum::<u64>()).sum()
     }
 
     fn total(&self) -> checker::Figures {
         let mut total = checker::Figures::default();
-        self.outcomes
-            .iter()
-            .for_each(|outcome| total.add(&outcome.report.figures));
+        self.outcomes.iter().for_each(|outcome| total.add(&outcome.report.figures));
         total
     }
 
@@ -106,29 +96,16 @@ impl Figures {
         let total = self.total();
         let zero = |what, classes: &[ViolationClass], of: String| {
             let count = self.count_violations(classes);
-            Row {
-                what,
-                promised: "0".to_owned(),
-                measured: format!("{count} of {of}"),
-                kept: count == 0,
-            }
+            Row { what, promised: "0".to_owned(), measured: format!("{count} of {of}"), kept: count == 0 }
         };
         let mut rows = vec![
-            zero(
-                "acknowledged calls lost",
-                &[ViolationClass::LostAcknowledgement],
-                total.acknowledged.to_string(),
-            ),
+            zero("acknowledged calls lost", &[ViolationClass::LostAcknowledgement], total.acknowledged.to_string()),
             zero(
                 "occurrences missed, early, orphan",
                 &[ViolationClass::Missed, ViolationClass::Early, ViolationClass::Orphan],
                 total.occurrences.to_string(),
             ),
-            zero(
-                "at-most-once double starts",
-                &[ViolationClass::Doubled],
-                total.at_most_once.to_string(),
-            ),
+            zero("at-most-once double starts", &[ViolationClass::Doubled], total.at_most_once.to_string()),
             zero(
                 "overlap of at-least-once runs not flagged; false successes",
                 &[ViolationClass::UnflaggedOverlap, ViolationClass::FalseSuccess],
@@ -154,16 +131,12 @@ impl Figures {
             ),
         ];
         rows.extend(self.leaderless_rows());
-        rows.extend(
-            self.max_duration_row("at-least-once run started again after its worker died", 12_000, |o| {
-                o.restarted_ms.clone()
-            }),
-        );
-        rows.extend(
-            self.max_duration_row("the same, when the leader died with it", 15_000, |o| {
-                o.restarted_with_leader_ms.clone()
-            }),
-        );
+        rows.extend(self.max_duration_row("at-least-once run started again after its worker died", 12_000, |o| {
+            o.restarted_ms.clone()
+        }));
+        rows.extend(self.max_duration_row("the same, when the leader died with it", 15_000, |o| {
+            o.restarted_with_leader_ms.clone()
+        }));
         rows.push(zero(
             "due and neither running nor terminal 15 s after a heal",
             &[ViolationClass::Stuck],
@@ -173,11 +146,7 @@ impl Figures {
                 total.after_heal_ms_max
             ),
         ));
-        rows.extend(
-            self.max_duration_row("serving after a power cut of all nodes", 10_000, |o| {
-                o.serving_ms.clone()
-            }),
-        );
+        rows.extend(self.max_duration_row("serving after a power cut of all nodes", 10_000, |o| o.serving_ms.clone()));
         rows.extend(self.damage_row());
         rows
     }

@@ -42,12 +42,7 @@ const SETTING_WITH_DISKS: Setting = Setting {
 /// Lower rates, because five nodes share two cores.
 const SETTING_WITH_FIVE_NODES: Setting = Setting {
     nodes: 5,
-    rates: Rates {
-        periodic: 12,
-        one_shots: 8.0,
-        submits: 150.0,
-        ..Rates::DEFAULT
-    },
+    rates: Rates { periodic: 12, one_shots: 8.0, submits: 150.0, ..Rates::DEFAULT },
     ..DEFAULT_SETTING
 };
 
@@ -81,10 +76,7 @@ pub const MIXES: [Mix; 10] = [
         name: "network",
         about: "loss of packets, delay by proxies, and a killed leader under both",
         intended: &[FaultKind::Loss, FaultKind::Delay],
-        setting: Setting {
-            proxies: true,
-            ..DEFAULT_SETTING
-        },
+        setting: Setting { proxies: true, ..DEFAULT_SETTING },
     },
     Mix {
         name: "clock",
@@ -108,10 +100,7 @@ pub const MIXES: [Mix; 10] = [
         name: "members",
         about: "newcomers take the place of members, of the leader too",
         intended: &[FaultKind::Membership],
-        setting: Setting {
-            spares: 1,
-            ..DEFAULT_SETTING
-        },
+        setting: Setting { spares: 1, ..DEFAULT_SETTING },
     },
     Mix {
         name: "damage",
@@ -127,27 +116,19 @@ pub const MIXES: [Mix; 10] = [
 /// The machine lacks something, or the cluster did not recover from a fault. Violations are in the outcome.
 pub async fn run(mix: &Mix, length: Duration, seed: u64, folder: &Path) -> Result<Outcome> {
     let start = Instant::now();
-    let mut world = World::new(mix.setting, length, seed)
-        .await
-        .with_context(|| format!("{}: the start", mix.name))?;
+    let mut world = World::new(mix.setting, length, seed).await.with_context(|| format!("{}: the start", mix.name))?;
     let driven = tokio::time::timeout(length + TIMEOUT, async {
         while world.has_time_for_fault() {
             inject_next_fault(mix, &mut world).await?;
         }
         world.finish(mix.name, mix.intended).await
     });
-    let driven = driven
-        .await
-        .with_context(|| format!("not done within {:?}", length + TIMEOUT));
+    let driven = driven.await.with_context(|| format!("not done within {:?}", length + TIMEOUT));
     let (history, measured) = match driven.and_then(|driven| driven) {
         Ok(driven) => driven,
         Err(error) => {
             world.save_logs(folder, mix.name)?;
-            return Err(error.context(format!(
-                "logs are in {}; {}",
-                folder.display(),
-                world.describe_last_faults()
-            )));
+            return Err(error.context(format!("logs are in {}; {}", folder.display(), world.describe_last_faults())));
         }
     };
     let report = checker::check(&history);

@@ -78,10 +78,7 @@ impl Network {
             let mut rules = "*filter\n:LOSE - [0:0]\n".to_owned();
             // All packets: those through a proxy have the proxy's address.
             if share > 0.0 {
-                writeln!(
-                    rules,
-                    "-A LOSE -i eth0 -m statistic --mode random --probability {share:.4} -j DROP"
-                )?;
+                writeln!(rules, "-A LOSE -i eth0 -m statistic --mode random --probability {share:.4} -j DROP")?;
             }
             rules.push_str("COMMIT\n");
             add_firewall_rules(to, &rules)?;
@@ -180,10 +177,7 @@ fn add_firewall_rules(node: usize, rules: &str) -> Result<()> {
 /// Runs a tool and returns its output.
 pub(super) fn run_tool(mut command: Command) -> Result<String> {
     let line = format!("{command:?}");
-    let done = command
-        .stdin(Stdio::null())
-        .output()
-        .with_context(|| format!("starting {line}"))?;
+    let done = command.stdin(Stdio::null()).output().with_context(|| format!("starting {line}"))?;
     if !done.status.success() {
         bail!("{line}: {}: {}", done.status, String::from_utf8_lossy(&done.stderr));
     }

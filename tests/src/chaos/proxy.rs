@@ -49,9 +49,7 @@ impl Proxies {
         let links = (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to)));
         for (from, to) in links.filter(|link: &Link| link.0 != link.1) {
             for port in ports {
-                let listener = TcpListener::bind((BRIDGE_ADDRESS, 0))
-                    .await
-                    .context("a port for a proxy")?;
+                let listener = TcpListener::bind((BRIDGE_ADDRESS, 0)).await.context("a port for a proxy")?;
                 let own = listener.local_addr()?.port();
                 network.divert(from, (net::address(to), *port), (BRIDGE_ADDRESS, own))?;
                 let target = SocketAddr::new(IpAddr::V4(net::address(to)), *port);
@@ -120,10 +118,7 @@ async fn copy_with_delay(mut from: OwnedReadHalf, mut to: OwnedWriteHalf, orders
         while let Ok(count) = from.read(&mut buffer).await
             && count > 0
         {
-            let (delay, jitter) = (
-                orders.delay_ms.load(Ordering::Relaxed),
-                orders.jitter_ms.load(Ordering::Relaxed),
-            );
+            let (delay, jitter) = (orders.delay_ms.load(Ordering::Relaxed), orders.jitter_ms.load(Ordering::Relaxed));
             let wait = delay + rand::rng().random_range(0..=jitter);
             if wait > 0 {
                 orders.held_bytes.fetch_add(count as u64, Ordering::Relaxed);

@@ -21,9 +21,7 @@ pub async fn replica(node: &Node, clock: &Clock) -> Result<Replica> {
     let read_at_ms = clock.now_ms();
     let applied = node.metric("sched_log_applied_index").await?;
     let mut tasks = tasks(node).await.with_context(|| format!("tasks of {}", node.name))?;
-    runs(node, &mut tasks)
-        .await
-        .with_context(|| format!("runs of {}", node.name))?;
+    runs(node, &mut tasks).await.with_context(|| format!("runs of {}", node.name))?;
     let after = node.metric("sched_log_applied_index").await?;
     Ok(Replica {
         node: node.name.clone(),
@@ -39,11 +37,7 @@ async fn tasks(node: &Node) -> Result<BTreeMap<u64, StoredTask>> {
     let mut found = BTreeMap::new();
     let mut cursor = String::new();
     loop {
-        let request = v1::ListTasksRequest {
-            limit: PAGE_SIZE,
-            cursor,
-            ..v1::ListTasksRequest::default()
-        };
+        let request = v1::ListTasksRequest { limit: PAGE_SIZE, cursor, ..v1::ListTasksRequest::default() };
         let reply = node.api().list_tasks(request).await?.into_inner();
         for task in reply.tasks {
             let state = strip_enum_prefix(task.state().as_str_name(), "TASK_STATE_");
@@ -59,13 +53,7 @@ async fn tasks(node: &Node) -> Result<BTreeMap<u64, StoredTask>> {
             } else {
                 Vec::new()
             };
-            let task = StoredTask {
-                key,
-                id: task.id,
-                state,
-                runs: Vec::new(),
-                ledger,
-            };
+            let task = StoredTask { key, id: task.id, state, runs: Vec::new(), ledger };
             found.insert(task.id, task);
         }
         cursor = reply.cursor;
@@ -77,9 +65,7 @@ async fn tasks(node: &Node) -> Result<BTreeMap<u64, StoredTask>> {
 
 async fn ledger(node: &Node, id: u64) -> Result<Vec<(i64, i64)>> {
     let by = Some(v1::task_ref::By::Id(id));
-    let request = v1::GetTaskRequest {
-        task: Some(v1::TaskRef { by }),
-    };
+    let request = v1::GetTaskRequest { task: Some(v1::TaskRef { by }) };
     let reply = node.api().get_task(request).await?.into_inner();
     let range = |line: v1::LedgerLine| match line.fact? {
         Fact::Missed(missed) => Some((missed.first_unix_ms, missed.last_unix_ms)),
@@ -93,11 +79,7 @@ async fn ledger(node: &Node, id: u64) -> Result<Vec<(i64, i64)>> {
 async fn runs(node: &Node, tasks: &mut BTreeMap<u64, StoredTask>) -> Result<()> {
     let mut cursor = String::new();
     loop {
-        let request = v1::ListRunsRequest {
-            limit: PAGE_SIZE,
-            cursor,
-            ..v1::ListRunsRequest::default()
-        };
+        let request = v1::ListRunsRequest { limit: PAGE_SIZE, cursor, ..v1::ListRunsRequest::default() };
         // Read this node's own state, not the leader's.
         let mut request = tonic::Request::new(request);
         metadata::set_local_read(request.metadata_mut());

@@ -24,10 +24,7 @@ pub struct Clock {
 impl Clock {
     /// Starts the clock at the current system time.
     pub fn start() -> Self {
-        Self {
-            wall_us: micros(ClockId::Realtime),
-            boot_us: micros(ClockId::Boottime),
-        }
+        Self { wall_us: micros(ClockId::Realtime), boot_us: micros(ClockId::Boottime) }
     }
 
     /// Returns the current time in milliseconds since the Unix epoch.
@@ -88,12 +85,7 @@ impl Recorder {
             counted,
         });
         let listener = tokio::spawn(listen(listener, heard.clone()));
-        Ok(Self {
-            socket,
-            heard,
-            count,
-            listener,
-        })
+        Ok(Self { socket, heard, count, listener })
     }
 
     /// Returns the command line of a task that runs for `hold` and exits with `code`.

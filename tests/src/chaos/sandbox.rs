@@ -58,16 +58,7 @@ pub fn enter(arguments: &[String]) -> Result<ExitStatus> {
     let script = r#"mount -t tmpfs -o mode=755 chaos /run && mkdir -p /run/netns && "$@"; exit $?"#;
     let mut command = Command::new("unshare");
     command
-        .args([
-            "--net",
-            "--mount",
-            "--pid",
-            "--fork",
-            "--mount-proc",
-            "--kill-child",
-            "--propagation",
-            "private",
-        ])
+        .args(["--net", "--mount", "--pid", "--fork", "--mount-proc", "--kill-child", "--propagation", "private"])
         .args(["--", "/bin/sh", "-c", script, "sandbox"])
         .arg(program)
         .args(arguments)

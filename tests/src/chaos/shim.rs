@@ -46,13 +46,7 @@ fn compile(folder: &Path, source: &str, to: &Path, flags: &[&str]) -> Result<()>
     let path = folder.join("tool.c");
     std::fs::write(&path, source)?;
     let mut command = Command::new("cc");
-    command
-        .args(["-O2", "-Wall"])
-        .args(flags)
-        .arg("-o")
-        .arg(to)
-        .arg(&path)
-        .arg("-ldl");
+    command.args(["-O2", "-Wall"]).args(flags).arg("-o").arg(to).arg(&path).arg("-ldl");
     super::net::run_tool(command).with_context(|| format!("compiling {}", to.display()))?;
     Ok(())
 }
@@ -70,22 +64,14 @@ impl Shim {
     /// # Errors
     /// The file cannot be created.
     pub fn new(path: PathBuf) -> Result<Self> {
-        let file = OpenOptions::new()
-            .read(true)
-            .write(true)
-            .create(true)
-            .truncate(true)
-            .open(&path)?;
+        let file = OpenOptions::new().read(true).write(true).create(true).truncate(true).open(&path)?;
         file.set_len(32)?;
         Ok(Self { path, file })
     }
 
     /// Returns the environment variables for the node.
     pub fn environment(&self, library: &Path) -> Vec<(String, PathBuf)> {
-        vec![
-            ("CHAOS_SHIM".to_owned(), self.path.clone()),
-            ("LD_PRELOAD".to_owned(), library.to_owned()),
-        ]
+        vec![("CHAOS_SHIM".to_owned(), self.path.clone()), ("LD_PRELOAD".to_owned(), library.to_owned())]
     }
 
     /// Sets the wall clock ahead by this many milliseconds, or back if negative.
@@ -93,10 +79,7 @@ impl Shim {
     /// # Errors
     /// The file cannot be written.
     pub fn set_clock(&self, ahead: i64) -> Result<()> {
-        self.put(
-            0,
-            ahead.saturating_mul(i64::try_from(Duration::from_millis(1).as_nanos())?),
-        )
+        self.put(0, ahead.saturating_mul(i64::try_from(Duration::from_millis(1).as_nanos())?))
     }
 
     /// Makes syncs fail or succeed.

@@ -24,14 +24,8 @@ const LEADER_LIMIT: Duration = Duration::from_secs(30);
 /// # Errors
 /// No node becomes leader within 30 s.
 pub(super) async fn next_leader(nodes: &[&Node], since: Instant) -> Result<(usize, Duration)> {
-    let apis = nodes
-        .iter()
-        .map(|node| node.api_as_member())
-        .collect::<Result<Vec<_>>>()?;
-    let looks = apis
-        .into_iter()
-        .enumerate()
-        .map(|(place, api)| wait_until_leader(api).map(move |()| place).boxed());
+    let apis = nodes.iter().map(|node| node.api_as_member()).collect::<Result<Vec<_>>>()?;
+    let looks = apis.into_iter().enumerate().map(|(place, api)| wait_until_leader(api).map(move |()| place).boxed());
     let found = timeout(LEADER_LIMIT, select_all(looks)).await;
     let (place, ..) =
         found.with_context(|| format!("no leader among {} nodes within {LEADER_LIMIT:?}", nodes.len()))?;

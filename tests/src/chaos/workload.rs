@@ -52,13 +52,7 @@ pub(super) struct Rates {
 
 impl Rates {
     /// Rates for three nodes on two cores.
-    pub(super) const DEFAULT: Self = Self {
-        periodic: 20,
-        one_shots: 12.0,
-        submits: 250.0,
-        long: 1.0,
-        callers: 3,
-    };
+    pub(super) const DEFAULT: Self = Self { periodic: 20, one_shots: 12.0, submits: 250.0, long: 1.0, callers: 3 };
 }
 
 /// Calls and answers so far.
@@ -100,10 +94,7 @@ impl Workload {
         until_ms: i64,
         seed: u64,
     ) -> Result<Self> {
-        let options = Options {
-            deadline: DEADLINE,
-            ..Options::default()
-        };
+        let options = Options { deadline: DEADLINE, ..Options::default() };
         let client = cluster.client_with(options)?;
         let shared = Arc::new(Shared {
             clock,
@@ -150,11 +141,7 @@ impl Workload {
 impl Shared {
     /// Makes every other task at-most-once, if nodes support that.
     fn delivery(&self, number: u64) -> Delivery {
-        if number.is_multiple_of(2) || !self.at_most_once {
-            Delivery::AtLeastOnce
-        } else {
-            Delivery::AtMostOnce
-        }
+        if number.is_multiple_of(2) || !self.at_most_once { Delivery::AtLeastOnce } else { Delivery::AtMostOnce }
     }
 
     fn record_task(&self, task: SubmittedTask) {
@@ -208,15 +195,8 @@ impl Shared {
         });
         let reply = self.client.submit(tasks::submission(task)?).await;
         let reply = reply.with_context(|| format!("{key}, before any fault"))?;
-        let answer = Answer::Accepted {
-            task: reply.id,
-            at_ms: self.clock.now_ms(),
-        };
-        let plan = Plan::Every {
-            first_ms,
-            every_ms,
-            last_ms: Some(until_ms),
-        };
+        let answer = Answer::Accepted { task: reply.id, at_ms: self.clock.now_ms() };
+        let plan = Plan::Every { first_ms, every_ms, last_ms: Some(until_ms) };
         self.record_task(submitted_task(key, asked_at_ms, answer, delivery, plan));
         Ok(())
     }
@@ -234,44 +214,26 @@ impl Shared {
         // The task still runs if it is accepted late.
         task.policy.push(v1::Param::new("grace", "1h"));
         let answer = self.classify_reply(&self.client.submit(tasks::submission(task)?).await);
-        self.record_task(submitted_task(
-            key,
-            asked_at_ms,
-            answer,
-            delivery,
-            Plan::Times(vec![due_ms]),
-        ));
+        self.record_task(submitted_task(key, asked_at_ms, answer, delivery, Plan::Times(vec![due_ms])));
         Ok(())
     }
 
     fn classify_reply(&self, reply: &Result<v1::SubmitReply, ClientError>) -> Answer {
         match reply {
-            Ok(reply) => Answer::Accepted {
-                task: reply.id,
-                at_ms: self.clock.now_ms(),
-            },
+            Ok(reply) => Answer::Accepted { task: reply.id, at_ms: self.clock.now_ms() },
             Err(error) if is_outcome_unknown(error) => Answer::Unknown,
-            Err(error) => Answer::Refused {
-                reason: error.to_string(),
-            },
+            Err(error) => Answer::Refused { reason: error.to_string() },
         }
     }
 }
 
 /// Returns the lease of a task. The long one outlasts every fault, and ends within a scenario.
 fn lease_ms(key: &str) -> i64 {
-    if key.starts_with(LONG_LEASE_PREFIX) {
-        50_000
-    } else {
-        10_000
-    }
+    if key.starts_with(LONG_LEASE_PREFIX) { 50_000 } else { 10_000 }
 }
 
 fn submitted_task(key: String, asked_at_ms: i64, answer: Answer, delivery: Delivery, plan: Plan) -> SubmittedTask {
-    SubmittedTask {
-        lease_ms: lease_ms(&key),
-        ..SubmittedTask::new(key, asked_at_ms, answer, delivery, plan)
-    }
+    SubmittedTask { lease_ms: lease_ms(&key), ..SubmittedTask::new(key, asked_at_ms, answer, delivery, plan) }
 }
 
 /// Tests for support with a task that is not part of the history.
@@ -354,11 +316,7 @@ async fn submit_long_runs(shared: Arc<Shared>, rate: f64, until_ms: i64) -> Resu
             break;
         }
         let (key, hold, delivery) = if number.is_multiple_of(3) {
-            (
-                format!("{LONG_LEASE_PREFIX}{number}"),
-                LONG_LEASE_RUN_TIME,
-                shared.delivery(number),
-            )
+            (format!("{LONG_LEASE_PREFIX}{number}"), LONG_LEASE_RUN_TIME, shared.delivery(number))
         } else {
             (format!("long-{number}"), Duration::from_secs(4), Delivery::AtLeastOnce)
         };
@@ -405,13 +363,7 @@ async fn submit_batch(shared: Arc<Shared>, numbers: std::ops::Range<u64>) -> Res
     };
     for (key, result) in keys.into_iter().zip(results) {
         let answer = shared.classify_reply(&result);
-        let task = submitted_task(
-            key,
-            asked_at_ms,
-            answer,
-            Delivery::AtLeastOnce,
-            Plan::Times(vec![due_ms]),
-        );
+        let task = submitted_task(key, asked_at_ms, answer, Delivery::AtLeastOnce, Plan::Times(vec![due_ms]));
         shared.record_task(SubmittedTask { watched: false, ..task });
     }
     Ok(())
@@ -432,14 +384,7 @@ async fn send_random_calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Resul
             let called_at_us = shared.clock.now_us();
             let reply = execute_call(&shared.client, &key, &call).await?;
             let answered_at_us = (reply != Reply::Unknown).then(|| shared.clock.now_us());
-            let operation = Operation {
-                key: key.clone(),
-                client: caller,
-                called_at_us,
-                answered_at_us,
-                call,
-                reply,
-            };
+            let operation = Operation { key: key.clone(), client: caller, called_at_us, answered_at_us, call, reply };
             shared.asked.lock().operations.push(operation);
             // Let callers meet at the same task, and leave capacity for other load.
             sleep(Duration::from_millis(rng.random_range(0..120))).await;
@@ -451,34 +396,18 @@ async fn send_random_calls(shared: Arc<Shared>, caller: u32, seed: u64) -> Resul
 fn random_call(rng: &mut StdRng, request: String, far: i64, first: bool) -> Call {
     let at_ms = far + rng.random_range(0..3_600_000);
     match rng.random_range(0..10) {
-        _ if first => Call::Submit {
-            request,
-            at_ms: Some(at_ms),
-        },
-        0 => Call::Submit {
-            request,
-            at_ms: Some(at_ms),
-        },
-        1 | 2 => Call::Pause {
-            note: request.clone(),
-            request,
-        },
+        _ if first => Call::Submit { request, at_ms: Some(at_ms) },
+        0 => Call::Submit { request, at_ms: Some(at_ms) },
+        1 | 2 => Call::Pause { note: request.clone(), request },
         3 => Call::Resume { request },
         4 => Call::Dequeue { request },
-        5 | 6 => Call::Move {
-            request,
-            at_ms,
-            generation: None,
-        },
+        5 | 6 => Call::Move { request, at_ms, generation: None },
         _ => Call::Get,
     }
 }
 
 async fn execute_call(client: &Client, key: &str, call: &Call) -> Result<Reply> {
-    let task = TaskRef::Name {
-        namespace: "default".to_owned(),
-        name: key.to_owned(),
-    };
+    let task = TaskRef::Name { namespace: "default".to_owned(), name: key.to_owned() };
     let changed = match call {
         Call::Submit { at_ms, .. } => {
             let form = match at_ms {
@@ -515,34 +444,20 @@ fn reply_from_get(reply: Result<v1::GetTaskReply, ClientError>) -> Reply {
         Ok(reply) => reply.task.unwrap_or_default(),
         Err(error) => return reply_from_error(&error),
     };
-    let at_ms = task
-        .spec
-        .and_then(|spec| spec.schedule)
-        .and_then(|schedule| match schedule.form {
-            Some(v1::schedule::Form::At(at)) => Some(at.at_unix_ms),
-            _ => None,
-        });
-    Reply::Found {
-        id: task.id,
-        generation: task.generation,
-        paused: task.pause.map(|pause| pause.note),
-        at_ms,
-    }
+    let at_ms = task.spec.and_then(|spec| spec.schedule).and_then(|schedule| match schedule.form {
+        Some(v1::schedule::Form::At(at)) => Some(at.at_unix_ms),
+        _ => None,
+    });
+    Reply::Found { id: task.id, generation: task.generation, paused: task.pause.map(|pause| pause.note), at_ms }
 }
 
 fn reply_from_error(error: &ClientError) -> Reply {
     let ClientError::Refused(failure) = error else {
-        return if is_outcome_unknown(error) {
-            Reply::Unknown
-        } else {
-            Reply::NotDone
-        };
+        return if is_outcome_unknown(error) { Reply::Unknown } else { Reply::NotDone };
     };
     match failure.kind() {
         v1::FailureKind::NotFound => Reply::NotFound,
-        v1::FailureKind::NameTaken => Reply::NameTaken {
-            by: failure.existing_task.unwrap_or_default(),
-        },
+        v1::FailureKind::NameTaken => Reply::NameTaken { by: failure.existing_task.unwrap_or_default() },
         v1::FailureKind::WrongState => Reply::WrongState,
         _ => Reply::NotDone,
     }

@@ -47,14 +47,8 @@ pub(super) struct Setting {
 
 impl Setting {
     /// Three nodes with default settings.
-    pub(super) const DEFAULT: Self = Self {
-        nodes: 3,
-        spares: 0,
-        disks: false,
-        proxies: false,
-        rates: Rates::DEFAULT,
-        arguments: &[],
-    };
+    pub(super) const DEFAULT: Self =
+        Self { nodes: 3, spares: 0, disks: false, proxies: false, rates: Rates::DEFAULT, arguments: &[] };
 }
 
 /// The death of a node's machine.
@@ -152,10 +146,7 @@ impl World {
         let load_ends = Instant::now() + length;
         let heard = (clock, recorder.clone(), &tools);
         let workload = Workload::start(&cluster, heard, setting.rates, until_ms, seed).await?;
-        recorder
-            .wait_for_more_starts(20, Duration::from_secs(30))
-            .await
-            .context("before any fault")?;
+        recorder.wait_for_more_starts(20, Duration::from_secs(30)).await.context("before any fault")?;
         Ok(Self {
             cluster,
             network,
@@ -211,19 +202,13 @@ impl World {
         if Instant::now() + Duration::from_secs(1) >= self.load_ends {
             return Ok(());
         }
-        self.recorder
-            .wait_for_more_starts(20, Duration::from_secs(40))
-            .await
-            .context("the cluster did not resume work")
+        self.recorder.wait_for_more_starts(20, Duration::from_secs(40)).await.context("the cluster did not resume work")
     }
 
     /// Returns the running nodes except those in `but`.
     pub(super) fn running_nodes_except(&self, but: &[usize]) -> Vec<&Node> {
         let nodes = self.cluster.nodes.iter().enumerate();
-        nodes
-            .filter(|(index, node)| !but.contains(index) && node.is_running())
-            .map(|(_, node)| node)
-            .collect()
+        nodes.filter(|(index, node)| !but.contains(index) && node.is_running()).map(|(_, node)| node).collect()
     }
 
     /// Waits for a leader among the nodes not in `but`, and records the time without one.
@@ -274,9 +259,7 @@ impl World {
             node.check_alive()?;
             let node = &*node;
             // An election may interrupt the read on a busy machine.
-            let read = eventually("the tables of a node", READ_LIMIT, async || {
-                read::replica(node, &self.clock).await
-            });
+            let read = eventually("the tables of a node", READ_LIMIT, async || read::replica(node, &self.clock).await);
             replicas.push(read.await?);
             nodes.push(node.name.clone());
         }
@@ -326,10 +309,7 @@ pub(super) fn restart_delays(processes: &[Process], deaths: &[Death], faults: &[
     let deaths: Vec<&Death> = deaths.iter().filter(alone).collect();
     let mut by_run: BTreeMap<&str, Vec<&Process>> = BTreeMap::new();
     // Those with long leases wait for longer.
-    for process in processes
-        .iter()
-        .filter(|process| !process.key.starts_with(LONG_LEASE_PREFIX))
-    {
+    for process in processes.iter().filter(|process| !process.key.starts_with(LONG_LEASE_PREFIX)) {
         by_run.entry(&process.run).or_default().push(process);
     }
     let (mut alone, mut with_leader) = (Vec::new(), Vec::new());
@@ -344,11 +324,7 @@ pub(super) fn restart_delays(processes: &[Process], deaths: &[Death], faults: &[
                 continue;
             };
             let ms = u64::try_from(pair[1].started_at_ms - death.at_ms).unwrap_or(0);
-            if death.with_leader {
-                with_leader.push(ms)
-            } else {
-                alone.push(ms)
-            }
+            if death.with_leader { with_leader.push(ms) } else { alone.push(ms) }
         }
     }
     (alone, with_leader)

@@ -14,11 +14,8 @@ pub(super) fn check(case: &TaskCase<'_>, report: &mut Report) {
         }
         check_restarts(case, seen, report);
     }
-    let processes: BTreeMap<&str, &[&Process]> = case
-        .seen
-        .iter()
-        .map(|seen| (seen.run, seen.processes.as_slice()))
-        .collect();
+    let processes: BTreeMap<&str, &[&Process]> =
+        case.seen.iter().map(|seen| (seen.run, seen.processes.as_slice())).collect();
     for found in case.runs() {
         report.figures.lost += u64::from(found.state == "LOST");
         if case.task.watched && found.state == "FINISHED" {
@@ -29,9 +26,7 @@ pub(super) fn check(case: &TaskCase<'_>, report: &mut Report) {
 }
 
 fn succeeded(case: &TaskCase<'_>, process: &Process) -> bool {
-    process
-        .exit_code
-        .is_some_and(|code| case.task.success_codes.contains(&code))
+    process.exit_code.is_some_and(|code| case.task.success_codes.contains(&code))
 }
 
 /// An at-most-once run may start again only after an attempt that is known to have failed, and only if its policy allows more tries.
@@ -91,10 +86,8 @@ fn check_success(case: &TaskCase<'_>, found: &StoredRun, processes: &[&Process],
         succeeded(case, process) && found.success_token.as_ref().is_none_or(|token| *token == process.token)
     });
     if !succeeded_once {
-        let ended: Vec<String> = processes
-            .iter()
-            .map(|process| format!("{} with {:?}", process.token, process.exit_code))
-            .collect();
+        let ended: Vec<String> =
+            processes.iter().map(|process| format!("{} with {:?}", process.token, process.exit_code)).collect();
         let by = found.success_token.as_deref().unwrap_or("unknown");
         let detail = format!("FINISHED by {by}, but its processes ended with: [{}]", ended.join(", "));
         report.add_violation(ViolationClass::FalseSuccess, &found.run, detail);
@@ -116,12 +109,7 @@ fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Repo
             report.add_violation(ViolationClass::Stuck, seen.run, detail);
         }
     }
-    over = seen
-        .processes
-        .iter()
-        .map(|process| end_time_ms(process))
-        .max()
-        .unwrap_or(over);
+    over = seen.processes.iter().map(|process| end_time_ms(process)).max().unwrap_or(over);
     let Some(found) = seen.found else { return };
     let open = match found.state.as_str() {
         "PENDING" => !found.waits,
@@ -141,11 +129,7 @@ fn check_restarts(case: &TaskCase<'_>, seen: &ObservedRun<'_>, report: &mut Repo
 
 /// An attempt token is started only once, over all runs.
 pub(super) fn check_unique_tokens(case: &TaskCase<'_>, report: &mut Report) {
-    let mut processes: Vec<&Process> = case
-        .seen
-        .iter()
-        .flat_map(|seen| seen.processes.iter().copied())
-        .collect();
+    let mut processes: Vec<&Process> = case.seen.iter().flat_map(|seen| seen.processes.iter().copied()).collect();
     processes.sort_by(|a, b| a.token.cmp(&b.token));
     for pair in processes.windows(2) {
         if pair[0].token == pair[1].token {

@@ -82,12 +82,7 @@ impl<'a> TaskCase<'a> {
 pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<TaskCase<'a>>, Vec<&'a Process>) {
     let mut by_key: BTreeMap<&str, BTreeMap<&str, Vec<&Process>>> = BTreeMap::new();
     for process in &history.processes {
-        by_key
-            .entry(&process.key)
-            .or_default()
-            .entry(&process.run)
-            .or_default()
-            .push(process);
+        by_key.entry(&process.key).or_default().entry(&process.run).or_default().push(process);
     }
     let replica = history.replicas.first();
     let accepted: BTreeMap<&str, u64> = history
@@ -107,11 +102,8 @@ pub(super) fn cases<'a>(history: &'a History, timeline: &'a Timeline) -> (Vec<Ta
         .iter()
         .map(|task| {
             let found = found.get(task.key.as_str()).copied();
-            let runs: BTreeMap<&str, &StoredRun> = found
-                .iter()
-                .flat_map(|task| &task.runs)
-                .map(|run| (run.run.as_str(), run))
-                .collect();
+            let runs: BTreeMap<&str, &StoredRun> =
+                found.iter().flat_map(|task| &task.runs).map(|run| (run.run.as_str(), run)).collect();
             let mut seen: Vec<ObservedRun<'_>> = by_key
                 .remove(task.key.as_str())
                 .unwrap_or_default()

@@ -61,12 +61,7 @@ pub struct Bounds {
 
 impl Default for Bounds {
     fn default() -> Self {
-        Self {
-            start_ms_max: 15_000,
-            early_ms_max: 500,
-            heal_ms_max: 15_000,
-            overlap_ms_max: 50,
-        }
+        Self { start_ms_max: 15_000, early_ms_max: 500, heal_ms_max: 15_000, overlap_ms_max: 50 }
     }
 }
 

@@ -14,11 +14,7 @@ pub(super) fn check(case: &TaskCase<'_>, report: &mut Report) {
         let Some(ended) = process.ended_at_ms else { continue };
         if process.exit_code.is_some() {
             let lived = process.started_at_ms..ended;
-            let survived = case
-                .history
-                .faults
-                .iter()
-                .any(|fault| lived.contains(&fault.applied_at_ms));
+            let survived = case.history.faults.iter().any(|fault| lived.contains(&fault.applied_at_ms));
             report.figures.survivors += u64::from(survived);
             continue;
         }

@@ -41,9 +41,7 @@ pub(super) fn check(history: &History, report: &mut Report) {
             }
             SearchResult::Undecided => {
                 report.figures.operations_undecided += 1;
-                report.reject(format!(
-                    "{key}: no order found among {calls} calls within {CONFIGURATIONS_MAX} steps"
-                ));
+                report.reject(format!("{key}: no order found among {calls} calls within {CONFIGURATIONS_MAX} steps"));
             }
         }
     }
@@ -156,27 +154,14 @@ fn submit(task: &mut Option<Record>, id_max: &mut u64, at_ms: Option<i64>, reply
         Reply::Unknown => None,
         _ => return None,
     };
-    *task = Some(Record {
-        id,
-        generation: 1,
-        paused: None,
-        at_ms,
-    });
+    *task = Some(Record { id, generation: 1, paused: None, at_ms });
     Some(true)
 }
 
 fn get(task: &mut Option<Record>, id_max: &mut u64, reply: &Reply) -> bool {
     match (task, reply) {
         (_, Reply::Unknown) | (None, Reply::NotFound) => true,
-        (
-            Some(record),
-            Reply::Found {
-                id,
-                generation,
-                paused,
-                at_ms,
-            },
-        ) => {
+        (Some(record), Reply::Found { id, generation, paused, at_ms }) => {
             record.generation == *generation
                 && record.paused.as_deref() == paused.as_deref()
                 && record.at_ms == *at_ms
@@ -191,12 +176,9 @@ fn change(task: &mut Option<Record>, id_max: &mut u64, call: &Call, reply: &Repl
     let refused = match call {
         Call::Resume { .. } if record.paused.is_none() => Some(Reply::WrongState),
         Call::Move { .. } if record.at_ms.is_none() => Some(Reply::WrongState),
-        Call::Move {
-            generation: Some(wanted),
-            ..
-        } if *wanted != record.generation => Some(Reply::Conflict {
-            actual: record.generation,
-        }),
+        Call::Move { generation: Some(wanted), .. } if *wanted != record.generation => {
+            Some(Reply::Conflict { actual: record.generation })
+        }
         _ => None,
     };
     if let Some(refused) = refused {
@@ -248,11 +230,8 @@ pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
     calls.retain(|op| op.reply != Reply::NotDone && !(op.reply == Reply::Unknown && op.call == Call::Get));
     calls.sort_by_key(|op| op.called_at_us);
     let mut keys = HashSet::new();
-    let repeated: HashSet<&str> = calls
-        .iter()
-        .filter_map(|op| request_key(&op.call))
-        .filter(|request| !keys.insert(*request))
-        .collect();
+    let repeated: HashSet<&str> =
+        calls.iter().filter_map(|op| request_key(&op.call)).filter(|request| !keys.insert(*request)).collect();
     let answered = |op: &Operation| match op.reply {
         Reply::Unknown => i64::MAX,
         _ => op.answered_at_us.unwrap_or(i64::MAX),
@@ -270,9 +249,7 @@ pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
         if refuted.len() >= CONFIGURATIONS_MAX {
             return SearchResult::Undecided;
         }
-        let first = (first..calls.len())
-            .find(|index| !taken.contains(*index))
-            .unwrap_or(calls.len());
+        let first = (first..calls.len()).find(|index| !taken.contains(*index)).unwrap_or(calls.len());
         // Every call sent before the earliest outstanding answer may be next.
         let mut until = i64::MAX;
         let mut next = Vec::new();
@@ -308,8 +285,5 @@ pub(super) fn find_order(mut calls: Vec<&Operation>) -> SearchResult {
             }
         }
     }
-    SearchResult::None {
-        ordered: best.0,
-        stuck: best.1,
-    }
+    SearchResult::None { ordered: best.0, stuck: best.1 }
 }

@@ -56,10 +56,7 @@ pub fn check(history: &History) -> Report {
         kills::check(case, &mut report);
     }
     for process in orphans {
-        let detail = format!(
-            "started at {} for {:?}, which was never submitted",
-            process.started_at_ms, process.key
-        );
+        let detail = format!("started at {} for {:?}, which was never submitted", process.started_at_ms, process.key);
         report.add_violation(ViolationClass::Orphan, &process.run, detail);
     }
     replicas::check(history, &mut report);

@@ -32,10 +32,7 @@ fn check_acknowledged_calls(history: &History, replica: &Replica, report: &mut R
         };
         if found.len() > allowed {
             let ids: Vec<u64> = found.iter().map(|task| task.id).collect();
-            let detail = format!(
-                "found tasks {ids:?}; it was submitted once and answered {:?}",
-                asked.answer
-            );
+            let detail = format!("found tasks {ids:?}; it was submitted once and answered {:?}", asked.answer);
             report.add_violation(ViolationClass::Orphan, place(&asked.key), detail);
         }
         let Some((id, _)) = accepted_id_and_time(&asked.answer) else {
@@ -47,19 +44,12 @@ fn check_acknowledged_calls(history: &History, replica: &Replica, report: &mut R
             report.add_violation(ViolationClass::LostAcknowledgement, place(&asked.key), detail);
             continue;
         };
-        let dequeued = asked
-            .dequeued
-            .as_ref()
-            .and_then(|asked| accepted_id_and_time(&asked.answer));
+        let dequeued = asked.dequeued.as_ref().and_then(|asked| accepted_id_and_time(&asked.answer));
         if dequeued.is_some() && task.state != "TERMINATED" {
             let detail = format!("its dequeue was acknowledged, but it is {}", task.state);
             report.add_violation(ViolationClass::LostAcknowledgement, place(&asked.key), detail);
         }
-        let triggered = asked
-            .triggers
-            .iter()
-            .filter(|asked| accepted_id_and_time(&asked.answer).is_some())
-            .count();
+        let triggered = asked.triggers.iter().filter(|asked| accepted_id_and_time(&asked.answer).is_some()).count();
         let manual = task.runs.iter().filter(|run| run.manual).count();
         if manual < triggered {
             let detail = format!("{triggered} triggers were acknowledged, but there are {manual} triggered runs");
@@ -67,11 +57,7 @@ fn check_acknowledged_calls(history: &History, replica: &Replica, report: &mut R
         }
     }
     for task in by_key.into_values().flatten() {
-        report.add_violation(
-            ViolationClass::Orphan,
-            place(&task.key),
-            format!("task {} was never submitted", task.id),
-        );
+        report.add_violation(ViolationClass::Orphan, place(&task.key), format!("task {} was never submitted", task.id));
     }
 }
 
@@ -80,25 +66,15 @@ fn compare(history: &History, one: &Replica, other: &Replica, report: &mut Repor
     let same = one.applied.is_some() && one.applied == other.applied;
     let mut differences = Vec::new();
     if same && one.state_hash != other.state_hash {
-        differences.push(format!(
-            "hash at index {:?}: {:?} and {:?}",
-            one.applied, one.state_hash, other.state_hash
-        ));
+        differences.push(format!("hash at index {:?}: {:?} and {:?}", one.applied, one.state_hash, other.state_hash));
     }
     let left: BTreeMap<u64, &StoredTask> = one.tasks.iter().map(|task| (task.id, task)).collect();
     let right: BTreeMap<u64, &StoredTask> = other.tasks.iter().map(|task| (task.id, task)).collect();
     // A replica read this much later has everything that the other one has.
     let apart = one.read_at_ms - other.read_at_ms;
     let slack = if same { i64::MIN } else { history.bounds.heal_ms_max };
-    let pair = ReplicaComparison {
-        exact: same,
-        left_later: apart >= slack,
-        right_later: -apart >= slack,
-    };
-    let both_know = one
-        .read_at_ms
-        .min(other.read_at_ms)
-        .saturating_sub(history.bounds.heal_ms_max);
+    let pair = ReplicaComparison { exact: same, left_later: apart >= slack, right_later: -apart >= slack };
+    let both_know = one.read_at_ms.min(other.read_at_ms).saturating_sub(history.bounds.heal_ms_max);
     // Tasks acknowledged before both replicas were read.
     let known: BTreeSet<u64> = history
         .tasks
@@ -125,11 +101,7 @@ fn compare(history: &History, one: &Replica, other: &Replica, report: &mut Repor
         report.add_violation(ViolationClass::ReplicasDiffer, &subject, difference);
     }
     if more > 0 {
-        report.add_violation(
-            ViolationClass::ReplicasDiffer,
-            &subject,
-            format!("and {more} more differences"),
-        );
+        report.add_violation(ViolationClass::ReplicasDiffer, &subject, format!("and {more} more differences"));
     }
 }
 
@@ -173,10 +145,7 @@ impl ReplicaComparison {
             differences.push(format!("run {name} is {} and {}", a.state, b.state));
         }
         if a.scheduled_at_ms != b.scheduled_at_ms || a.manual != b.manual {
-            differences.push(format!(
-                "run {name} is for {} and for {}",
-                a.scheduled_at_ms, b.scheduled_at_ms
-            ));
+            differences.push(format!("run {name} is for {} and for {}", a.scheduled_at_ms, b.scheduled_at_ms));
         }
         let ended = a.state == b.state && terminal.contains(&a.state.as_str());
         let same = a.attempts == b.attempts && a.success_token == b.success_token && a.losses == b.losses;

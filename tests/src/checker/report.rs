@@ -191,11 +191,7 @@ impl Report {
         subject: impl Into<String>,
         detail: impl Into<String>,
     ) {
-        self.violations.push(Violation {
-            class,
-            subject: subject.into(),
-            detail: detail.into(),
-        });
+        self.violations.push(Violation { class, subject: subject.into(), detail: detail.into() });
     }
 
     pub(super) fn reject(&mut self, why: impl Into<String>) {

@@ -18,10 +18,7 @@ pub(super) fn check(case: &TaskCase<'_>, report: &mut Report) {
     }
     if !case.task.may_skip {
         for (first, last) in ledger {
-            if targets
-                .iter()
-                .any(|target| !target.manual && target.must && (*first..=*last).contains(&target.due_ms))
-            {
+            if targets.iter().any(|target| !target.manual && target.must && (*first..=*last).contains(&target.due_ms)) {
                 let detail = format!("the ledger reports {first} to {last} as not run, which the task does not allow");
                 report.add_violation(ViolationClass::Missed, &case.task.key, detail);
             }
@@ -74,17 +71,10 @@ fn check_by_processes(case: &TaskCase<'_>, targets: Vec<Target>, report: &mut Re
     check_unstarted_runs(case, &mut targets, report);
     // Triggered and scheduled runs do not stand in for each other.
     let (by_hand, by_time): (Vec<Target>, Vec<Target>) = targets.into_iter().partition(|target| target.manual);
-    let (manual, scheduled): (Vec<_>, Vec<_>) = runs
-        .into_iter()
-        .partition(|seen| seen.found.is_some_and(|found| found.manual));
+    let (manual, scheduled): (Vec<_>, Vec<_>) =
+        runs.into_iter().partition(|seen| seen.found.is_some_and(|found| found.manual));
     let mut unserved = match_runs_by_time(case, &manual, by_hand, &mut Vec::new(), report);
-    unserved.extend(match_runs_by_time(
-        case,
-        &scheduled,
-        by_time,
-        &mut unserved.clone(),
-        report,
-    ));
+    unserved.extend(match_runs_by_time(case, &scheduled, by_time, &mut unserved.clone(), report));
     for target in unserved.iter().filter(|target| target.must) {
         let detail = format!("{}: no process and no run", format_due_time(target));
         report.add_violation(ViolationClass::Missed, &case.task.key, detail);
@@ -104,9 +94,7 @@ fn match_runs_by_time(
     let SweepResult { fits, unserved } = sweep(targets, &starts, early);
     for (seen, found) in runs.iter().zip(fits) {
         let start = seen.started_at_ms();
-        let place = spare
-            .iter()
-            .position(|target| classify_start(*target, start, early) == Fit::InTime(*target));
+        let place = spare.iter().position(|target| classify_start(*target, start, early) == Fit::InTime(*target));
         match (found, place) {
             (Fit::Orphan, Some(place)) if seen.found.is_none() => {
                 spare.remove(place);
@@ -214,11 +202,7 @@ fn report_fit(case: &TaskCase<'_>, seen: &ObservedRun<'_>, fit: Fit, report: &mu
 
 /// Returns the violation for a late start: stuck if a fault delayed it, else missed.
 fn late_start_class(deadline: Deadline) -> ViolationClass {
-    if deadline.healed_at_ms.is_some() {
-        ViolationClass::Stuck
-    } else {
-        ViolationClass::Missed
-    }
+    if deadline.healed_at_ms.is_some() { ViolationClass::Stuck } else { ViolationClass::Missed }
 }
 
 fn format_heal_suffix(healed_at_ms: Option<i64>) -> String {
@@ -267,11 +251,7 @@ fn report_unstarted_run(case: &TaskCase<'_>, target: &Target, found: &StoredRun,
         }
         // Reported as a false success.
         "FINISHED" => {}
-        state => report.add_violation(
-            ViolationClass::Missed,
-            &found.run,
-            format!("{due}: no process, state {state}"),
-        ),
+        state => report.add_violation(ViolationClass::Missed, &found.run, format!("{due}: no process, state {state}")),
     }
 }
 
@@ -293,20 +273,13 @@ fn check_by_stored_runs(case: &TaskCase<'_>, targets: Vec<Target>, report: &mut 
         match fit {
             Fit::InTime(target) => check_run_not_stuck(case, found, &target, report),
             Fit::Late(_) | Fit::Early(_) | Fit::Orphan => {
-                let detail = format!(
-                    "{} is not an unserved occurrence of {:?}",
-                    found.scheduled_at_ms, case.task.key
-                );
+                let detail = format!("{} is not an unserved occurrence of {:?}", found.scheduled_at_ms, case.task.key);
                 report.add_violation(ViolationClass::Orphan, &found.run, detail);
             }
         }
     }
     for target in unserved.iter().filter(|target| target.must) {
-        report.add_violation(
-            ViolationClass::Missed,
-            &case.task.key,
-            format!("due at {}: no run", target.due_ms),
-        );
+        report.add_violation(ViolationClass::Missed, &case.task.key, format!("due at {}: no run", target.due_ms));
     }
 }
 

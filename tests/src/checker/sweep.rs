@@ -75,10 +75,7 @@ mod tests {
         Target {
             due_ms: release_ms,
             release_ms,
-            deadline: Deadline {
-                at_ms: deadline,
-                healed_at_ms: None,
-            },
+            deadline: Deadline { at_ms: deadline, healed_at_ms: None },
             must: true,
             manual: false,
         }
@@ -113,11 +110,7 @@ mod tests {
             (&[(100, 200), (300, 400)], &[350, 360], "300, late 100", 0),
         ];
         for (targets, starts, fits, unserved) in cases {
-            assert_eq!(
-                describe_sweep(targets, starts),
-                ((*fits).to_owned(), *unserved),
-                "{targets:?} {starts:?}"
-            );
+            assert_eq!(describe_sweep(targets, starts), ((*fits).to_owned(), *unserved), "{targets:?} {starts:?}");
         }
     }
 }

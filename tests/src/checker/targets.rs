@@ -19,10 +19,7 @@ pub(super) struct Target {
     pub(super) manual: bool,
 }
 
-const NO_DEADLINE: Deadline = Deadline {
-    at_ms: i64::MAX,
-    healed_at_ms: None,
-};
+const NO_DEADLINE: Deadline = Deadline { at_ms: i64::MAX, healed_at_ms: None };
 
 /// Maximum number of occurrences per task. More are a mistake in the plan and would fill the memory.
 const OCCURRENCES_PER_TASK_MAX: usize = 1_000_000;
@@ -47,20 +44,10 @@ pub(super) fn task_targets(
             Answer::Unknown => (NO_DEADLINE, false),
             Answer::Accepted { at_ms, .. } => {
                 let deadline = timeline.deadline(at_ms);
-                if is_required(task, deadline, history) {
-                    (deadline, true)
-                } else {
-                    (NO_DEADLINE, false)
-                }
+                if is_required(task, deadline, history) { (deadline, true) } else { (NO_DEADLINE, false) }
             }
         };
-        Some(Target {
-            due_ms: trigger.at_ms,
-            release_ms: trigger.at_ms,
-            deadline,
-            must,
-            manual: true,
-        })
+        Some(Target { due_ms: trigger.at_ms, release_ms: trigger.at_ms, deadline, must, manual: true })
     }));
     targets
 }
@@ -69,11 +56,7 @@ fn due_times(plan: &Plan, ended: i64) -> Vec<i64> {
     match plan {
         Plan::Times(times) => times.iter().copied().filter(|at| *at <= ended).collect(),
         Plan::Manual => Vec::new(),
-        Plan::Every {
-            first_ms,
-            every_ms,
-            last_ms,
-        } => {
+        Plan::Every { first_ms, every_ms, last_ms } => {
             let last = last_ms.unwrap_or(ended).min(ended);
             let mut times = Vec::new();
             let mut at = *first_ms;
@@ -102,10 +85,7 @@ fn scheduled_target(
         }
     };
     // Occurrences after an acknowledged dequeue must not run.
-    let gone = task
-        .dequeued
-        .as_ref()
-        .and_then(|asked| accepted_id_and_time(&asked.answer));
+    let gone = task.dequeued.as_ref().and_then(|asked| accepted_id_and_time(&asked.answer));
     if gone.is_some_and(|(_, at)| due > at.saturating_add(history.bounds.early_ms_max)) {
         return None;
     }
@@ -115,13 +95,7 @@ fn scheduled_target(
     if task.may_skip && ledger.iter().any(|(first, last)| *first <= latest && *last >= due) {
         return None;
     }
-    Some(Target {
-        due_ms: due,
-        release_ms,
-        deadline: if must { deadline } else { NO_DEADLINE },
-        must,
-        manual: false,
-    })
+    Some(Target { due_ms: due, release_ms, deadline: if must { deadline } else { NO_DEADLINE }, must, manual: false })
 }
 
 /// Returns whether the occurrence must have started: its deadline is within the history and before any attempt to dequeue the task.

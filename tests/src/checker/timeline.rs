@@ -20,10 +20,8 @@ pub(super) struct Deadline {
 
 impl Timeline {
     pub(super) fn new(bounds: Bounds, faults: &[Fault]) -> Self {
-        let mut faults: Vec<_> = faults
-            .iter()
-            .map(|fault| (fault.applied_at_ms, fault.healed_at_ms.unwrap_or(i64::MAX)))
-            .collect();
+        let mut faults: Vec<_> =
+            faults.iter().map(|fault| (fault.applied_at_ms, fault.healed_at_ms.unwrap_or(i64::MAX))).collect();
         faults.sort_unstable();
         Self { bounds, faults }
     }
@@ -38,20 +36,14 @@ impl Timeline {
 
     /// Like [`Timeline::deadline`], with another limit for the case without faults.
     pub(super) fn deadline_within(&self, since_ms: i64, bound_ms: i64) -> Deadline {
-        let mut deadline = Deadline {
-            at_ms: since_ms.saturating_add(bound_ms),
-            healed_at_ms: None,
-        };
+        let mut deadline = Deadline { at_ms: since_ms.saturating_add(bound_ms), healed_at_ms: None };
         for (applied, healed) in &self.faults {
             if *applied > deadline.at_ms {
                 break;
             }
             let recovered = healed.saturating_add(self.bounds.heal_ms_max);
             if recovered >= since_ms && recovered > deadline.at_ms {
-                deadline = Deadline {
-                    at_ms: recovered,
-                    healed_at_ms: Some(*healed),
-                };
+                deadline = Deadline { at_ms: recovered, healed_at_ms: Some(*healed) };
             }
         }
         deadline
@@ -78,10 +70,7 @@ impl Timeline {
             }
         }
         let lasts = |(_, healed): &&(i64, i64)| healed.saturating_add(self.bounds.heal_ms_max) >= at_ms;
-        outages
-            .iter()
-            .find(lasts)
-            .map(|(applied, _)| at_ms.saturating_sub(*applied))
+        outages.iter().find(lasts).map(|(applied, _)| at_ms.saturating_sub(*applied))
     }
 
     /// Returns the time of the last heal, if there were faults.
@@ -106,11 +95,7 @@ mod tests {
                 evidence: Vec::new(),
             })
             .collect();
-        let bounds = Bounds {
-            start_ms_max: 1_000,
-            heal_ms_max: 15_000,
-            ..Bounds::default()
-        };
+        let bounds = Bounds { start_ms_max: 1_000, heal_ms_max: 15_000, ..Bounds::default() };
         Timeline::new(bounds, &faults)
     }
 

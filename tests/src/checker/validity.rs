@@ -7,16 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) fn check(history: &History, timeline: &Timeline, report: &mut Report) {
     if history.format != FORMAT_VERSION {
-        report.reject(format!(
-            "format is {}, this checker reads {FORMAT_VERSION}",
-            history.format
-        ));
+        report.reject(format!("format is {}, this checker reads {FORMAT_VERSION}", history.format));
     }
-    if !history
-        .tasks
-        .iter()
-        .any(|task| super::accepted_id_and_time(&task.answer).is_some())
-    {
+    if !history.tasks.iter().any(|task| super::accepted_id_and_time(&task.answer).is_some()) {
         report.reject("no task was accepted: there is nothing to check");
     }
     check_unique_keys(history, report);
@@ -84,9 +77,7 @@ fn check_replica_reads(history: &History, timeline: &Timeline, report: &mut Repo
         if replica.read_at_ms > history.ended_at_ms {
             report.reject(format!("{} was read after the end of the history", replica.node));
         }
-        let settled = timeline
-            .last_heal()
-            .map(|healed| healed.saturating_add(history.bounds.heal_ms_max));
+        let settled = timeline.last_heal().map(|healed| healed.saturating_add(history.bounds.heal_ms_max));
         if settled.is_some_and(|settled| replica.read_at_ms < settled) {
             report.reject(format!(
                 "{} was read at {}, before {} ms had passed since the last heal",
@@ -132,18 +123,12 @@ fn check_call_times(history: &History, report: &mut Report) {
         }
         match operation.answered_at_us {
             Some(answered) if answered < operation.called_at_us => {
-                report.reject(format!(
-                    "a call of client {} was answered before it was made",
-                    operation.client
-                ));
+                report.reject(format!("a call of client {} was answered before it was made", operation.client));
             }
             Some(answered) => *free_from = answered,
             // The client timed out and continued; the call may still take effect.
             None if operation.reply != Reply::Unknown => {
-                report.reject(format!(
-                    "a call of client {} has an answer that never came",
-                    operation.client
-                ));
+                report.reject(format!("a call of client {} has an answer that never came", operation.client));
             }
             None => {}
         }

@@ -103,10 +103,7 @@ struct LoadContext {
 
 impl LoadContext {
     fn request(&self) -> v1::SubmitRequest {
-        tasks::submit_request(tasks::task(
-            tasks::schedule_at(self.due_ms),
-            tasks::sample(0, self.payload),
-        ))
+        tasks::submit_request(tasks::task(tasks::schedule_at(self.due_ms), tasks::sample(0, self.payload)))
     }
 
     fn is_over(&self) -> bool {
@@ -291,10 +288,7 @@ async fn run_stream(mut client: SchedulerClient<Link>, course: Arc<LoadContext>,
     loop {
         while under_way.len() < window.max(1) && !course.is_over() {
             under_way.insert(seq, Instant::now());
-            let request = v1::SubmitStreamRequest {
-                seq,
-                item: Some(course.request()),
-            };
+            let request = v1::SubmitStreamRequest { seq, item: Some(course.request()) };
             if send.send(request).await.is_err() {
                 break;
             }

@@ -44,11 +44,7 @@ impl Lateness {
         let loading = Duration::from_secs_f64(count as f64 / 2_000.0);
         let first_ms = tasks::now_ms() + i64::try_from((loading + self.lead).as_millis())?;
         let ids = self.submit_tasks(client, count, first_ms).await?;
-        ensure!(
-            tasks::now_ms() < first_ms,
-            "submitting {count} tasks took longer than {:?}",
-            loading + self.lead
-        );
+        ensure!(tasks::now_ms() < first_ms, "submitting {count} tasks took longer than {:?}", loading + self.lead);
 
         let wait_ms = u64::try_from(first_ms - tasks::now_ms()).unwrap_or(0);
         let begin = Instant::now() + Duration::from_millis(wait_ms);
@@ -56,9 +52,7 @@ impl Lateness {
         let meter = Meter::start(&self.pids)?;
         sleep_until(begin + self.duration).await;
         let (seconds, cost) = meter.stop(count as u64)?;
-        let latency = self
-            .collect(client, &ids, begin + self.duration + RUNS_END_TIMEOUT)
-            .await?;
+        let latency = self.collect(client, &ids, begin + self.duration + RUNS_END_TIMEOUT).await?;
         Ok(Report {
             name: name.to_owned(),
             seconds,
@@ -82,11 +76,7 @@ impl Lateness {
                 tasks::submit_request(task)
             });
             let request = v1::SubmitManyRequest { items: items.collect() };
-            let reply = client
-                .submit_many(request)
-                .await
-                .context("submitting tasks")?
-                .into_inner();
+            let reply = client.submit_many(request).await.context("submitting tasks")?.into_inner();
             for result in reply.results {
                 match result.result {
                     Some(v1::submit_result::Result::Accepted(reply)) => ids.push(reply.id),
@@ -104,17 +94,9 @@ impl Lateness {
             let mut cursor = String::new();
             loop {
                 let states = vec![v1::RunState::Finished.into()];
-                let request = v1::ListRunsRequest {
-                    states,
-                    limit: PAGE_SIZE,
-                    cursor,
-                    ..v1::ListRunsRequest::default()
-                };
-                let reply = client
-                    .list_runs(request)
-                    .await
-                    .context("reading finished runs")?
-                    .into_inner();
+                let request =
+                    v1::ListRunsRequest { states, limit: PAGE_SIZE, cursor, ..v1::ListRunsRequest::default() };
+                let reply = client.list_runs(request).await.context("reading finished runs")?.into_inner();
                 for run in reply.runs {
                     if let Some(seen) = run.id.and_then(|id| late.get_mut(&id.task)) {
                         *seen = Some(run.late_ms.context("a finished run says how late it was")?);
@@ -131,22 +113,14 @@ impl Lateness {
             }
             if Instant::now() >= end {
                 let first = late.iter().find(|(_, seen)| seen.is_none()).map(|(id, _)| *id);
-                let task = v1::TaskRef {
-                    by: first.map(v1::task_ref::By::Id),
-                };
+                let task = v1::TaskRef { by: first.map(v1::task_ref::By::Id) };
                 let subject = Some(v1::explain_request::Subject::Task(task));
                 let told = client.explain(v1::ExplainRequest { subject }).await;
-                bail!(
-                    "{missing} of {} tasks have not finished; the first: {told:?}",
-                    ids.len()
-                );
+                bail!("{missing} of {} tasks have not finished; the first: {told:?}", ids.len());
             }
             sleep_until(Instant::now() + Duration::from_millis(200)).await;
         }
-        let samples = late
-            .into_values()
-            .flatten()
-            .map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(0)));
+        let samples = late.into_values().flatten().map(|ms| Duration::from_millis(u64::try_from(ms).unwrap_or(0)));
         Ok(samples.collect())
     }
 }

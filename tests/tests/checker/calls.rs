@@ -46,12 +46,7 @@ impl Register {
         let Some(task) = &mut self.task else {
             if let Call::Submit { at_ms, .. } = call {
                 self.next_id += 3;
-                self.task = Some(Task {
-                    id: self.next_id,
-                    generation: 1,
-                    paused: None,
-                    at_ms: *at_ms,
-                });
+                self.task = Some(Task { id: self.next_id, generation: 1, paused: None, at_ms: *at_ms });
                 return Reply::Done { id: self.next_id };
             }
             return Reply::NotFound;
@@ -78,9 +73,7 @@ impl Register {
                     return Reply::WrongState;
                 }
                 if generation.is_some_and(|wanted| wanted != task.generation) {
-                    return Reply::Conflict {
-                        actual: task.generation,
-                    };
+                    return Reply::Conflict { actual: task.generation };
                 }
                 task.at_ms = Some(*at_ms);
             }
@@ -96,15 +89,9 @@ impl Register {
 
 fn random_call(rng: &mut StdRng, request: String) -> Call {
     match rng.random_range(0..12) {
-        0..3 => Call::Submit {
-            request,
-            at_ms: rng.random_bool(0.7).then(|| rng.random_range(1..1_000)),
-        },
+        0..3 => Call::Submit { request, at_ms: rng.random_bool(0.7).then(|| rng.random_range(1..1_000)) },
         3..6 => Call::Get,
-        6 | 7 => Call::Pause {
-            request,
-            note: format!("note {}", rng.random_range(0..9)),
-        },
+        6 | 7 => Call::Pause { request, note: format!("note {}", rng.random_range(0..9)) },
         8 => Call::Resume { request },
         9 => Call::Dequeue { request },
         _ => Call::Move {
@@ -136,11 +123,7 @@ fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec
             let answered = called_at_us + rng.random_range(100..5_000);
             // Sometimes repeat an earlier call with the same request key.
             let request = format!("{key}-{client}-{number}");
-            let repeated: Vec<Call> = calls
-                .iter()
-                .map(|(_, op)| op.call.clone())
-                .filter(|c| *c != Call::Get)
-                .collect();
+            let repeated: Vec<Call> = calls.iter().map(|(_, op)| op.call.clone()).filter(|c| *c != Call::Get).collect();
             let call = if rng.random_bool(0.1) && !repeated.is_empty() {
                 repeated[rng.random_range(0..repeated.len())].clone()
             } else {
@@ -154,11 +137,7 @@ fn generate_task_operations(rng: &mut StdRng, started_us: i64, key: &str) -> Vec
                 true => called_at_us + rng.random_range(0..20_000),
                 false => rng.random_range(called_at_us..=answered),
             };
-            let reply = if !lost && rng.random_bool(0.05) {
-                Reply::NotDone
-            } else {
-                Reply::Unknown
-            };
+            let reply = if !lost && rng.random_bool(0.05) { Reply::NotDone } else { Reply::Unknown };
             calls.push((
                 effect,
                 Operation {
@@ -199,21 +178,9 @@ pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation
         reply,
     };
     let request = |n: u32| format!("spoiled-{n}");
-    let submit = |n: u32| Call::Submit {
-        request: request(n),
-        at_ms: Some(7),
-    };
-    let shift = |n: u32| Call::Move {
-        request: request(n),
-        at_ms: 8,
-        generation: Some(1),
-    };
-    let found = |generation: u64, at: i64| Reply::Found {
-        id: 5,
-        generation,
-        paused: None,
-        at_ms: Some(at),
-    };
+    let submit = |n: u32| Call::Submit { request: request(n), at_ms: Some(7) };
+    let shift = |n: u32| Call::Move { request: request(n), at_ms: 8, generation: Some(1) };
+    let found = |generation: u64, at: i64| Reply::Found { id: 5, generation, paused: None, at_ms: Some(at) };
     let done = Reply::Done { id: 5 };
     let (more, what) = match rng.random_range(0..7) {
         0 => (
@@ -221,35 +188,20 @@ pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation
             "an acknowledged submit is not found",
         ),
         1 => (
-            vec![
-                fresh(100, submit(1), done.clone()),
-                fresh(200, shift(2), done),
-                fresh(300, Call::Get, found(1, 7)),
-            ],
+            vec![fresh(100, submit(1), done.clone()), fresh(200, shift(2), done), fresh(300, Call::Get, found(1, 7))],
             "a read of what was",
         ),
         2 => (
-            vec![
-                fresh(100, submit(1), done.clone()),
-                fresh(200, shift(2), done.clone()),
-                fresh(300, shift(3), done),
-            ],
+            vec![fresh(100, submit(1), done.clone()), fresh(200, shift(2), done.clone()), fresh(300, shift(3), done)],
             "two updates of one generation",
         ),
         3 => (
-            vec![
-                fresh(100, submit(1), done),
-                fresh(200, submit(1), Reply::Done { id: 8 }),
-            ],
+            vec![fresh(100, submit(1), done), fresh(200, submit(1), Reply::Done { id: 8 })],
             "a repeat is carried out again",
         ),
-        4 => (
-            vec![
-                fresh(100, submit(1), done),
-                fresh(200, submit(2), Reply::Done { id: 8 }),
-            ],
-            "one name for two tasks",
-        ),
+        4 => {
+            (vec![fresh(100, submit(1), done), fresh(200, submit(2), Reply::Done { id: 8 })], "one name for two tasks")
+        }
         5 => {
             let dequeue = Call::Dequeue { request: request(2) };
             let more = vec![
@@ -260,9 +212,8 @@ pub(crate) fn add_contradiction(rng: &mut StdRng, operations: &mut Vec<Operation
             (more, "found after its dequeue")
         }
         _ => {
-            let reads: Vec<usize> = (0..operations.len())
-                .filter(|index| matches!(operations[*index].reply, Reply::Found { .. }))
-                .collect();
+            let reads: Vec<usize> =
+                (0..operations.len()).filter(|index| matches!(operations[*index].reply, Reply::Found { .. })).collect();
             let index = *reads.get(rng.random_range(0..reads.len().max(1)))?;
             if let Reply::Found { generation, .. } = &mut operations[index].reply {
                 *generation += 1_000;

@@ -57,17 +57,12 @@ pub(crate) fn history(seed: u64) -> GeneratedHistory {
     let faults = faults(&mut rng, started);
     let last = last_heal_ms(&faults).unwrap_or(started);
     let ended = last + FAULT_FREE_TAIL_MS + rng.random_range(0..30_000);
-    let nodes: Vec<String> = (1..=if rng.random_bool(0.3) { 5 } else { 3 })
-        .map(|n| format!("n{n}"))
-        .collect();
+    let nodes: Vec<String> = (1..=if rng.random_bool(0.3) { 5 } else { 3 }).map(|n| format!("n{n}")).collect();
     let history = History {
         format: FORMAT_VERSION,
         label: "generated".to_owned(),
         seed,
-        bounds: Bounds {
-            start_ms_max: 2_000,
-            ..Bounds::default()
-        },
+        bounds: Bounds { start_ms_max: 2_000, ..Bounds::default() },
         started_at_ms: started,
         ended_at_ms: ended,
         nodes: nodes.clone(),
@@ -79,12 +74,7 @@ pub(crate) fn history(seed: u64) -> GeneratedHistory {
         replicas: Vec::new(),
         operations: calls::history(&mut rng, started * 1000),
     };
-    let mut made = GeneratedHistory {
-        history,
-        facts: Vec::new(),
-        rng,
-        token: 10,
-    };
+    let mut made = GeneratedHistory { history, facts: Vec::new(), rng, token: 10 };
     let mut found = Vec::new();
     for number in 0..made.rng.random_range(8..20) {
         found.extend(made.add_task(number));
@@ -119,13 +109,7 @@ fn faults(rng: &mut StdRng, started: i64) -> Vec<Fault> {
 }
 
 pub(crate) fn queued_task(key: String, id: u64, runs: Vec<StoredRun>) -> StoredTask {
-    StoredTask {
-        key,
-        id,
-        state: "QUEUED".to_owned(),
-        runs,
-        ledger: Vec::new(),
-    }
+    StoredTask { key, id, state: "QUEUED".to_owned(), runs, ledger: Vec::new() }
 }
 
 /// Returns a run whose first attempt has succeeded.
@@ -190,32 +174,19 @@ impl GeneratedHistory {
         let (from, to) = (self.history.started_at_ms, self.history.ended_at_ms);
         // One task runs during the whole history, so that the cluster is never idle during a fault.
         let steady = number == 0;
-        let asked = if steady {
-            from
-        } else {
-            self.random_between(from, to - FAULT_FREE_TAIL_MS)
-        };
+        let asked = if steady { from } else { self.random_between(from, to - FAULT_FREE_TAIL_MS) };
         let key = format!("task-{number}");
         let id = number as u64 * 3 + 1;
         let answer = match self.rng.random_range(0..10) {
-            0 if !steady => Answer::Refused {
-                reason: "made up".to_owned(),
-            },
+            0 if !steady => Answer::Refused { reason: "made up".to_owned() },
             1 if !steady => Answer::Unknown,
-            _ => Answer::Accepted {
-                task: id,
-                at_ms: self.pick_start_time(asked).0 + 5,
-            },
+            _ => Answer::Accepted { task: id, at_ms: self.pick_start_time(asked).0 + 5 },
         };
         let since = match &answer {
             Answer::Accepted { at_ms, .. } => *at_ms,
             _ => asked,
         };
-        let delivery = if self.chance(0.5) {
-            Delivery::AtMostOnce
-        } else {
-            Delivery::AtLeastOnce
-        };
+        let delivery = if self.chance(0.5) { Delivery::AtMostOnce } else { Delivery::AtLeastOnce };
         let plan = self.random_plan(asked, since, steady);
         let task = SubmittedTask {
             key: key.clone(),
@@ -263,16 +234,9 @@ impl GeneratedHistory {
         let mut due: Vec<(i64, bool)> = match &task.plan {
             Plan::Times(times) => times.iter().map(|at| ((*at).max(since), false)).collect(),
             Plan::Manual => Vec::new(),
-            Plan::Every {
-                first_ms,
-                every_ms,
-                last_ms,
-            } => {
+            Plan::Every { first_ms, every_ms, last_ms } => {
                 let last = last_ms.unwrap_or(ended);
-                (0..)
-                    .map(|n| (first_ms + n * every_ms, false))
-                    .take_while(|(at, _)| *at <= last)
-                    .collect()
+                (0..).map(|n| (first_ms + n * every_ms, false)).take_while(|(at, _)| *at <= last).collect()
             }
         };
         due.retain(|(at, _)| gone.is_none_or(|gone| *at < gone));
@@ -306,14 +270,7 @@ impl GeneratedHistory {
             let answered = made.pick_start_time(at).0 + 5;
             RecordedCall {
                 at_ms: at,
-                answer: if made.chance(0.8) {
-                    Answer::Accepted {
-                        task: id,
-                        at_ms: answered,
-                    }
-                } else {
-                    Answer::Unknown
-                },
+                answer: if made.chance(0.8) { Answer::Accepted { task: id, at_ms: answered } } else { Answer::Unknown },
             }
         };
         let accepted = matches!(self.history.tasks[number].answer, Answer::Accepted { .. });
@@ -323,10 +280,7 @@ impl GeneratedHistory {
             // After an unknown answer, the task may or may not be gone. Here it always is.
             self.history.tasks[number].dequeued = Some(asked);
         }
-        let latest = self.history.tasks[number]
-            .dequeued
-            .as_ref()
-            .map_or(until, |asked| asked.at_ms - 45_000);
+        let latest = self.history.tasks[number].dequeued.as_ref().map_or(until, |asked| asked.at_ms - 45_000);
         if accepted && since < latest {
             for _ in 0..self.rng.random_range(0..3) {
                 let at = self.random_between(since, latest);
@@ -387,21 +341,12 @@ impl GeneratedHistory {
 
     /// Lets the machine of each killed process die, from this process on, unless its lease has run out in a fault.
     fn add_deaths_for_kills(&mut self, task: &SubmittedTask, first: usize) {
-        let History {
-            processes,
-            faults,
-            deaths,
-            ..
-        } = &mut self.history;
+        let History { processes, faults, deaths, .. } = &mut self.history;
         for process in processes[first..].iter().filter(|process| process.exit_code.is_none()) {
             let Some(ended) = process.ended_at_ms else { continue };
             let outlasts = |fault: &Fault| fault.applied_at_ms + 6_000 <= ended && fault.healed_at_ms >= Some(ended);
             if task.delivery == Delivery::AtMostOnce || !faults.iter().any(outlasts) {
-                deaths.push(Death {
-                    worker: process.worker.clone(),
-                    from_ms: ended - 20,
-                    to_ms: ended,
-                });
+                deaths.push(Death { worker: process.worker.clone(), from_ms: ended - 20, to_ms: ended });
             }
         }
     }
@@ -463,9 +408,7 @@ impl GeneratedHistory {
             found.attempts += 1;
             let lost = fate == 1;
             let flagged = lost && self.chance(0.2);
-            start = self
-                .pick_start_time(over + if lost { 11_000 } else { task.retry_delay_ms_max })
-                .0;
+            start = self.pick_start_time(over + if lost { 11_000 } else { task.retry_delay_ms_max }).0;
             if flagged {
                 // The worker had not died, and reports when it returns.
                 if let Some(process) = self.history.processes.last_mut() {

@@ -16,10 +16,7 @@ const CORRUPTED_HISTORIES_PER_CLASS: usize = 150;
 
 /// Returns the seed from `SEED`. The default is fixed, so that failures are the same on all machines.
 fn seed() -> u64 {
-    let seed = std::env::var("SEED")
-        .ok()
-        .and_then(|seed| seed.parse().ok())
-        .unwrap_or(1);
+    let seed = std::env::var("SEED").ok().and_then(|seed| seed.parse().ok()).unwrap_or(1);
     println!("checker: seed {seed} (SEED=n for another)");
     seed
 }
@@ -31,12 +28,7 @@ fn valid_histories_pass() {
     for seed in first..first + VALID_HISTORIES {
         let history = generate::history(seed).history;
         let report = check(&history);
-        assert_eq!(
-            report.verdict(),
-            Verdict::Passed,
-            "seed {seed}: {report}\n{}",
-            save_history(&history)
-        );
+        assert_eq!(report.verdict(), Verdict::Passed, "seed {seed}: {report}\n{}", save_history(&history));
         occurrences += report.figures.occurrences;
         faults += history.faults.len();
         calls += report.figures.operations;
@@ -75,10 +67,7 @@ fn check_corrupted_histories(
     let mut done: BTreeMap<&str, usize> = BTreeMap::new();
     let mut count = 0;
     for seed in first.. {
-        assert!(
-            seed < first + 200 * wanted as u64,
-            "the mutations rarely apply: {done:?}"
-        );
+        assert!(seed < first + 200 * wanted as u64, "the mutations rarely apply: {done:?}");
         let mut made = generate::history(seed);
         let Some(how) = ways[(seed - first) as usize % ways.len()](&mut made) else {
             continue;
@@ -101,11 +90,7 @@ fn every_violation_is_detected() {
         let done = check_corrupted_histories(first, ways, CORRUPTED_HISTORIES_PER_CLASS, |seed, how, history| {
             let report = check(history);
             let detected = report.violations.iter().any(|violation| violation.class == *class);
-            assert!(
-                detected,
-                "seed {seed}, {how}: {class} is not among\n{report}\n{}",
-                save_history(history)
-            );
+            assert!(detected, "seed {seed}, {how}: {class} is not among\n{report}\n{}", save_history(history));
         });
         let count: usize = done.values().sum();
         println!("checker: {class}: {count} histories, all detected: {done:?}");
@@ -148,14 +133,9 @@ fn sched_check_reports_the_verdict_as_exit_status() {
     let checked = |name: &str, text: &[u8]| {
         let file = folder.path().join(name);
         std::fs::write(&file, text).expect("written");
-        let output = std::process::Command::new(env!("CARGO_BIN_EXE_sched-check"))
-            .arg(&file)
-            .output()
-            .expect("it runs");
-        (
-            output.status.code(),
-            String::from_utf8_lossy(&output.stdout).into_owned(),
-        )
+        let output =
+            std::process::Command::new(env!("CARGO_BIN_EXE_sched-check")).arg(&file).output().expect("it runs");
+        (output.status.code(), String::from_utf8_lossy(&output.stdout).into_owned())
     };
     let json = |history: &History| serde_json::to_vec(history).expect("plain data");
     assert_eq!(checked("good", &json(&made.history)).0, Some(0));
@@ -180,21 +160,11 @@ fn long_history_is_checked_in_seconds() {
     history.ended_at_ms = started + OCCURRENCES * 100 + 60_000;
     let accepted = |task| Answer::Accepted { task, at_ms: started };
     let asked = |key, task, plan| SubmittedTask::new(key, started, accepted(task), Delivery::AtLeastOnce, plan);
-    let every = Plan::Every {
-        first_ms: started + 100,
-        every_ms: 100,
-        last_ms: Some(started + OCCURRENCES * 100),
-    };
+    let every = Plan::Every { first_ms: started + 100, every_ms: 100, last_ms: Some(started + OCCURRENCES * 100) };
     history.tasks = vec![asked("often".to_owned(), id, every)];
-    history
-        .tasks
-        .extend((1..=SUBMITS).map(|n| asked(format!("t{n}"), n, Plan::Manual)));
+    history.tasks.extend((1..=SUBMITS).map(|n| asked(format!("t{n}"), n, Plan::Manual)));
     let run = |n: i64| finished_run(format!("{id}:{n}"), started + n * 100, false);
-    let mut tasks = vec![queued_task(
-        "often".to_owned(),
-        id,
-        (1..=OCCURRENCES).map(run).collect(),
-    )];
+    let mut tasks = vec![queued_task("often".to_owned(), id, (1..=OCCURRENCES).map(run).collect())];
     tasks.extend((1..=SUBMITS).map(|n| queued_task(format!("t{n}"), n, Vec::new())));
     let process = |n: i64| Process {
         key: "often".to_owned(),
@@ -216,10 +186,7 @@ fn long_history_is_checked_in_seconds() {
     let report = check(&history);
     let took = cpu_time() - begun;
     assert_eq!(report.verdict(), Verdict::Passed, "{report}");
-    println!(
-        "checker: {SUBMITS} tasks and {OCCURRENCES} occurrences on {} replicas: {took:?}",
-        history.nodes.len()
-    );
+    println!("checker: {SUBMITS} tasks and {OCCURRENCES} occurrences on {} replicas: {took:?}", history.nodes.len());
     // Takes some seconds without optimisation.
     assert!(took < std::time::Duration::from_secs(30), "{took:?}");
 }

@@ -16,12 +16,7 @@ pub(crate) type Mutation = fn(&mut GeneratedHistory) -> Option<&'static str>;
 pub(crate) const VIOLATING_MUTATIONS: &[(ViolationClass, &[Mutation])] = &[
     (
         ViolationClass::Missed,
-        &[
-            remove_required_run,
-            start_run_late,
-            fail_run_without_process,
-            replace_run_with_ledger_line,
-        ],
+        &[remove_required_run, start_run_late, fail_run_without_process, replace_run_with_ledger_line],
     ),
     (ViolationClass::Early, &[start_run_early]),
     (
@@ -35,39 +30,18 @@ pub(crate) const VIOLATING_MUTATIONS: &[(ViolationClass, &[Mutation])] = &[
         ],
     ),
     (ViolationClass::Doubled, &[restart_at_most_once_run, start_token_twice]),
-    (
-        ViolationClass::UnflaggedOverlap,
-        &[add_overlapping_attempt, clear_overlap_flag],
-    ),
-    (
-        ViolationClass::FalseSuccess,
-        &[fail_processes_of_finished_run, set_unknown_success_token],
-    ),
-    (
-        ViolationClass::LostAcknowledgement,
-        &[remove_accepted_task, undo_acknowledged_dequeue, remove_triggered_runs],
-    ),
-    (
-        ViolationClass::Stuck,
-        &[leave_run_pending, start_late_after_heal, restart_run_late],
-    ),
+    (ViolationClass::UnflaggedOverlap, &[add_overlapping_attempt, clear_overlap_flag]),
+    (ViolationClass::FalseSuccess, &[fail_processes_of_finished_run, set_unknown_success_token]),
+    (ViolationClass::LostAcknowledgement, &[remove_accepted_task, undo_acknowledged_dequeue, remove_triggered_runs]),
+    (ViolationClass::Stuck, &[leave_run_pending, start_late_after_heal, restart_run_late]),
     (
         ViolationClass::ReplicasDiffer,
-        &[
-            change_result_on_one_replica,
-            change_hash_on_one_replica,
-            remove_run_from_one_replica,
-        ],
+        &[change_result_on_one_replica, change_hash_on_one_replica, remove_run_from_one_replica],
     ),
     (ViolationClass::NotLinearizable, &[add_contradictory_calls]),
     (
         ViolationClass::NeedlessKill,
-        &[
-            kill_without_fault,
-            kill_on_surviving_machine,
-            kill_within_lease,
-            move_death_to_other_machine,
-        ],
+        &[kill_without_fault, kill_on_surviving_machine, kill_within_lease, move_death_to_other_machine],
     ),
 ];
 
@@ -94,10 +68,7 @@ impl GeneratedHistory {
 
     fn process_indices(&self, fact: &GeneratedRun) -> Vec<usize> {
         let processes = self.history.processes.iter().enumerate();
-        processes
-            .filter(|(_, process)| process.run == fact.run)
-            .map(|(index, _)| index)
-            .collect()
+        processes.filter(|(_, process)| process.run == fact.run).map(|(index, _)| index).collect()
     }
 
     /// Returns the run in the checked replica.
@@ -112,10 +83,7 @@ impl GeneratedHistory {
 
     fn update_run_on_all_replicas(&mut self, fact: &GeneratedRun, change: impl Fn(&mut StoredRun)) {
         let tasks = self.history.replicas.iter_mut().flat_map(|replica| &mut replica.tasks);
-        tasks
-            .flat_map(|task| &mut task.runs)
-            .filter(|run| run.run == fact.run)
-            .for_each(change);
+        tasks.flat_map(|task| &mut task.runs).filter(|run| run.run == fact.run).for_each(change);
     }
 
     fn update_task_on_all_replicas(&mut self, key: &str, mut change: impl FnMut(&mut StoredTask)) {
@@ -229,9 +197,7 @@ fn add_second_run_of_occurrence(made: &mut GeneratedHistory) -> Option<&'static 
     process.token = "999999.0".to_owned();
     // A second run for the same occurrence.
     made.history.processes.push(process);
-    made.stored_run(&fact)
-        .is_some_and(|run| !run.manual)
-        .then_some("two runs of one occurrence")
+    made.stored_run(&fact).is_some_and(|run| !run.manual).then_some("two runs of one occurrence")
 }
 
 fn add_process_of_refused_task(made: &mut GeneratedHistory) -> Option<&'static str> {
@@ -337,11 +303,7 @@ fn start_token_twice(made: &mut GeneratedHistory) -> Option<&'static str> {
 
 /// Returns a process of the run that lasts long enough for another to overlap it.
 fn find_long_process<'a>(made: &'a GeneratedHistory, fact: &GeneratedRun) -> Option<&'a Process> {
-    let is_long = |process: &Process| {
-        process
-            .ended_at_ms
-            .is_some_and(|ended| ended - process.started_at_ms > 200)
-    };
+    let is_long = |process: &Process| process.ended_at_ms.is_some_and(|ended| ended - process.started_at_ms > 200);
     let mut processes = made.history.processes.iter();
     processes.find(|process| process.run == fact.run && is_long(process))
 }
@@ -388,13 +350,8 @@ fn is_accepted(answer: &Answer) -> bool {
 }
 
 fn remove_accepted_task(made: &mut GeneratedHistory) -> Option<&'static str> {
-    let tasks: Vec<String> = made
-        .history
-        .tasks
-        .iter()
-        .filter(|task| is_accepted(&task.answer))
-        .map(|task| task.key.clone())
-        .collect();
+    let tasks: Vec<String> =
+        made.history.tasks.iter().filter(|task| is_accepted(&task.answer)).map(|task| task.key.clone()).collect();
     let key = tasks.choose(&mut made.rng)?.clone();
     let on_all = made.rng.random_bool(0.5);
     let count = made.history.replicas.len();
@@ -467,11 +424,7 @@ fn restart_run_late(made: &mut GeneratedHistory) -> Option<&'static str> {
 fn change_result_on_one_replica(made: &mut GeneratedHistory) -> Option<&'static str> {
     let fact = made.pick_run(|made, fact| ["FINISHED", "FAILED"].contains(&made.state(fact)))?;
     let last = made.history.replicas.last_mut()?;
-    let run = last
-        .tasks
-        .iter_mut()
-        .flat_map(|task| &mut task.runs)
-        .find(|run| run.run == fact.run)?;
+    let run = last.tasks.iter_mut().flat_map(|task| &mut task.runs).find(|run| run.run == fact.run)?;
     run.state = if run.state == "FAILED" { "FINISHED" } else { "FAILED" }.to_owned();
     Some("two ends of one run")
 }

@@ -25,11 +25,7 @@ fn history(deaths_s: &[i64], starts: &[(u32, i64)], run: StoredRun, read_at_s: i
         exit_code: (!deaths_s.contains(&at_s)).then_some(0),
         worker: String::new(),
     };
-    let death = |at_s: &i64| Death {
-        worker: format!("w{at_s}"),
-        from_ms: at_s * 1000 + 5,
-        to_ms: at_s * 1000 + 20,
-    };
+    let death = |at_s: &i64| Death { worker: format!("w{at_s}"), from_ms: at_s * 1000 + 5, to_ms: at_s * 1000 + 20 };
     History {
         format: FORMAT_VERSION,
         label: String::new(),
@@ -57,10 +53,7 @@ fn history(deaths_s: &[i64], starts: &[(u32, i64)], run: StoredRun, read_at_s: i
 fn one_shot(key: &str) -> SubmittedTask {
     let answer = Answer::Accepted { task: 1, at_ms: 0 };
     let plan = Plan::Times(vec![DUE_S * 1000]);
-    SubmittedTask {
-        lease_ms: LEASE_MS,
-        ..SubmittedTask::new(key.to_owned(), 0, answer, Delivery::AtLeastOnce, plan)
-    }
+    SubmittedTask { lease_ms: LEASE_MS, ..SubmittedTask::new(key.to_owned(), 0, answer, Delivery::AtLeastOnce, plan) }
 }
 
 /// Returns a run whose earlier attempts were granted and lost.
@@ -113,20 +106,13 @@ fn unseen_attempt_excuses_nothing_without_a_death_while_it_was_due() {
 
 #[test]
 fn unseen_attempt_may_count_as_running_until_its_lease_ends() {
-    assert_limit(155, |read_at_s| {
-        history(&[100], &[], stored_run("RUNNING", 1), read_at_s)
-    });
-    assert_limit(205, |read_at_s| {
-        history(&[100, 150], &[(1, 100)], stored_run("RUNNING", 2), read_at_s)
-    });
+    assert_limit(155, |read_at_s| history(&[100], &[], stored_run("RUNNING", 1), read_at_s));
+    assert_limit(205, |read_at_s| history(&[100, 150], &[(1, 100)], stored_run("RUNNING", 2), read_at_s));
 }
 
 #[test]
 fn attempt_that_was_never_granted_has_no_lease() {
-    let run = StoredRun {
-        losses: 0,
-        ..stored_run("FINISHED", 2)
-    };
+    let run = StoredRun { losses: 0, ..stored_run("FINISHED", 2) };
     assert_limit(115, |at_s| history(&[100], &[(2, at_s)], run.clone(), 1_000));
     for state in ["PENDING", "ASSIGNED"] {
         let report = check(&history(&[100], &[], stored_run(state, 1), 150));

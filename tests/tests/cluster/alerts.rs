@@ -13,34 +13,14 @@ pub(crate) const MESSAGE_TIMEOUT: Duration = Duration::from_secs(75);
 
 /// Submits a task that fails until the file `mended` exists, and runs it.
 async fn fail_backup(cluster: &Cluster) -> Result<()> {
-    let script = format!(
-        "echo \"no space for $KEY\"; test -e '{}'",
-        cluster.file("mended").display()
-    );
-    cluster
-        .cli_with_input(&["secret", "set", "key"], Some(b"canary-value"))
-        .await?
-        .expect_success()?;
-    cluster
-        .enqueue(&[
-            "--name=backup",
-            "--manual",
-            "--secret-env=KEY=key",
-            "--",
-            "/bin/sh",
-            "-c",
-            &script,
-        ])
-        .await?;
+    let script = format!("echo \"no space for $KEY\"; test -e '{}'", cluster.file("mended").display());
+    cluster.cli_with_input(&["secret", "set", "key"], Some(b"canary-value")).await?.expect_success()?;
+    cluster.enqueue(&["--name=backup", "--manual", "--secret-env=KEY=key", "--", "/bin/sh", "-c", &script]).await?;
     cluster.cli(&["run", "backup", "--wait"]).await.map(drop)
 }
 
 fn accepted_stages(hook: &Hook) -> Vec<String> {
-    hook.received()
-        .iter()
-        .filter(|one| one.accepted)
-        .flat_map(Notification::problems)
-        .collect()
+    hook.received().iter().filter(|one| one.accepted).flat_map(Notification::problems).collect()
 }
 
 /// Checks that every front end shows a problem.
@@ -54,10 +34,7 @@ async fn require_everywhere(cluster: &Cluster, kind: &str, words: &str) -> Resul
     ensure!(page.contains(words) && !page.contains("healthy"), "{page}");
     ensure!(page.matches(&format!(" id=\"{kind}\"")).count() == 1, "{page}");
     let metrics = node.http(("GET", "/metrics"), &[], "").await?.body;
-    ensure!(
-        metrics.contains(&format!("sched_problems{{kind=\"{kind}\"}} 1")),
-        "{metrics}"
-    );
+    ensure!(metrics.contains(&format!("sched_problems{{kind=\"{kind}\"}} 1")), "{metrics}");
     Ok(())
 }
 
@@ -75,11 +52,7 @@ fn two_commands_bring_an_earlier_failure_to_a_channel_once() {
         cluster.cli(&["run", "backup", "--wait"]).await?;
         cluster.cli_ok(&["dismiss", "failing:1"]).await?;
         hook.wait_for_problem("closed", MESSAGE_TIMEOUT).await?;
-        ensure!(
-            accepted_stages(&hook) == ["opened failing:1", "closed failing:1"],
-            "{:?}",
-            hook.received()
-        );
+        ensure!(accepted_stages(&hook) == ["opened failing:1", "closed failing:1"], "{:?}", hook.received());
         ensure!(rows(&cluster.json(&["status"]).await?["problems"])?.is_empty());
         Ok(())
     });
@@ -92,10 +65,7 @@ fn hundred_tasks_in_ten_namespaces_that_fail_together_make_at_most_three_message
         let task = |n| json!({"name": format!("job-{n}"), "namespace": format!("host-{}", n % 10), "action": {"sample": "fail"}});
         let tasks = json!((0..100).map(task).collect::<Vec<_>>()).to_string();
         cluster.cli_ok(&["shutdown"]).await?;
-        cluster
-            .cli_with_input(&["enqueue", "-f", "-"], Some(tasks.as_bytes()))
-            .await?
-            .expect_success()?;
+        cluster.cli_with_input(&["enqueue", "-f", "-"], Some(tasks.as_bytes())).await?.expect_success()?;
         cluster.cli_ok(&["start"]).await?;
         eventually("all problems are sent", MESSAGE_TIMEOUT, async || {
             ensure!(accepted_stages(&hook).len() == 100);
@@ -123,11 +93,7 @@ fn recovery_does_not_overtake_a_failure_that_is_repeated() {
         std::fs::write(cluster.file("mended"), "")?;
         cluster.cli_ok(&["run", "backup", "--wait"]).await?;
         hook.wait_for_problem("closed", MESSAGE_TIMEOUT).await?;
-        ensure!(
-            accepted_stages(&hook) == ["opened failing:1", "closed failing:1"],
-            "{:?}",
-            hook.received()
-        );
+        ensure!(accepted_stages(&hook) == ["opened failing:1", "closed failing:1"], "{:?}", hook.received());
         Ok(())
     });
 }
@@ -136,16 +102,10 @@ fn recovery_does_not_overtake_a_failure_that_is_repeated() {
 fn runs_without_a_worker_and_slow_runs_are_problems_until_they_go_on() {
     scenario(Plan::nodes(1), 2 * SCENARIO_TIMEOUT, async |cluster| {
         let hook = Hook::start_as_default(cluster).await?;
-        let due = (chrono::Utc::now() - chrono::Duration::minutes(6))
-            .format("--at=%FT%TZ")
-            .to_string();
-        cluster
-            .enqueue(&["--name=render", &due, "--require=gpu=yes", "--sample=ok"])
-            .await?;
+        let due = (chrono::Utc::now() - chrono::Duration::minutes(6)).format("--at=%FT%TZ").to_string();
+        cluster.enqueue(&["--name=render", &due, "--require=gpu=yes", "--sample=ok"]).await?;
         let script = format!("test ! -e '{}' || sleep 600", cluster.file("hang").display());
-        cluster
-            .enqueue(&["--name=sync", "--manual", "--", "/bin/sh", "-c", &script])
-            .await?;
+        cluster.enqueue(&["--name=sync", "--manual", "--", "/bin/sh", "-c", &script]).await?;
         cluster.cli_ok(&["run", "sync", "--wait"]).await?;
         std::fs::write(cluster.file("hang"), "")?;
         cluster.cli_ok(&["run", "sync"]).await?;
@@ -173,16 +133,11 @@ fn refusal_is_shown_with_its_explanation_and_a_new_address_gets_the_open_problem
         tokio::spawn(axum::serve(listener, axum::Router::new().fallback(refuse)).into_future());
         cluster.cli_ok(&["channel", "set", "ops", &address]).await?;
         cluster.cli_ok(&["config", "set", "notify=ops"]).await?;
-        let (test, answer) = (
-            cluster.cli(&["channel", "test", "ops"]).await?,
-            "410 Gone: channel_is_archived at ***",
-        );
+        let (test, answer) = (cluster.cli(&["channel", "test", "ops"]).await?, "410 Gone: channel_is_archived at ***");
         ensure!(test.code == 1 && test.stdout.contains(answer), "{test}");
         fail_backup(cluster).await?;
         cluster
-            .wait_for_json("the refusal", &["channel", "list"], MESSAGE_TIMEOUT, |list| {
-                list[0]["problem"].is_string()
-            })
+            .wait_for_json("the refusal", &["channel", "list"], MESSAGE_TIMEOUT, |list| list[0]["problem"].is_string())
             .await?;
         let status = cluster.json(&["status"]).await?.to_string();
         ensure!(status.contains("channel_is_archived at ***"), "{status}");
@@ -191,14 +146,10 @@ fn refusal_is_shown_with_its_explanation_and_a_new_address_gets_the_open_problem
         crate::wait_for_explanation(cluster, "backup", answer).await?;
         let page = cluster.nodes[0].http(("GET", "/ui/tasks/backup"), &[], "").await?.body;
         ensure!(page.contains(answer), "{page}");
-        eventually("all show it", EVENT_TIMEOUT, async || {
-            require_everywhere(cluster, "undelivered", answer).await
-        })
-        .await?;
+        eventually("all show it", EVENT_TIMEOUT, async || require_everywhere(cluster, "undelivered", answer).await)
+            .await?;
         let hook = Hook::start_as_default(cluster).await?;
-        hook.wait_for_problem("opened failing:1", MESSAGE_TIMEOUT)
-            .await
-            .map(drop)
+        hook.wait_for_problem("opened failing:1", MESSAGE_TIMEOUT).await.map(drop)
     });
 }
 
@@ -222,10 +173,7 @@ fn wrong_channels_are_refused_and_change_nothing() {
             ensure!(said.code != 0 && said.stderr.contains(problem), "{line}: {said}");
         }
         ensure!(cluster.json(&["channel", "list"]).await? == before && cluster.count(&["list"]).await? == 0);
-        ensure!(
-            cluster.count(&["secret", "list"]).await? == 0,
-            "an address is no secret of a namespace"
-        );
+        ensure!(cluster.count(&["secret", "list"]).await? == 0, "an address is no secret of a namespace");
         cluster.cli_ok(&["channel", "test", "ops"]).await.map(drop)
     });
 }
@@ -242,14 +190,10 @@ fn receiver_gets_nothing_during_the_pause_that_it_asks_for() {
         .await?;
         cluster.cli_ok(&["channel", "set", "ops", &receiver.url]).await?;
         cluster.enqueue(&["--notify", "ops", "--sample", "fail"]).await?;
-        let pause = eventually(
-            "a second request",
-            MESSAGE_TIMEOUT,
-            async || match ARRIVALS.lock()[..] {
-                [first, second, ..] => Ok(second - first),
-                _ => anyhow::bail!("none yet"),
-            },
-        )
+        let pause = eventually("a second request", MESSAGE_TIMEOUT, async || match ARRIVALS.lock()[..] {
+            [first, second, ..] => Ok(second - first),
+            _ => anyhow::bail!("none yet"),
+        })
         .await?;
         ensure!(pause >= PAUSE, "{pause:?}");
         Ok(())
@@ -262,10 +206,7 @@ fn alert_arrives_while_ends_of_runs_exceed_the_rate_of_its_receiver() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let receiver = sched_tests::http::Server::start(|request| {
             let mut accepted = ACCEPTED.lock();
-            if accepted
-                .last()
-                .is_some_and(|(at, _)| at.elapsed() < Duration::from_secs(1))
-            {
+            if accepted.last().is_some_and(|(at, _)| at.elapsed() < Duration::from_secs(1)) {
                 return ("429 Too Many Requests\r\nRetry-After: 1", String::new());
             }
             accepted.push((std::time::Instant::now(), request.contains("payroll")));
@@ -274,13 +215,9 @@ fn alert_arrives_while_ends_of_runs_exceed_the_rate_of_its_receiver() {
         .await?;
         cluster.cli_ok(&["channel", "set", "ops", &receiver.url]).await?;
         for _ in 0..4 {
-            cluster
-                .enqueue(&["--namespace=shop", "--every=1s", "--notify=end=ops", "--sample=ok"])
-                .await?;
+            cluster.enqueue(&["--namespace=shop", "--every=1s", "--notify=end=ops", "--sample=ok"]).await?;
         }
-        cluster
-            .enqueue(&["--name=payroll", "--notify=ops", "--sample=fail"])
-            .await?;
+        cluster.enqueue(&["--name=payroll", "--notify=ops", "--sample=fail"]).await?;
         eventually("the alert", MESSAGE_TIMEOUT, async || {
             ensure!(ACCEPTED.lock().iter().any(|(_, is_alert)| *is_alert), "not yet");
             Ok(())
@@ -304,9 +241,7 @@ fn alert_arrives_although_the_receiver_refuses_that_of_another_namespace() {
         cluster.cli_ok(&["channel", "set", "ops", &receiver.url]).await?;
         cluster.cli_ok(&["shutdown"]).await?;
         for name in ["flood", "victim"] {
-            cluster
-                .enqueue(&["-n", name, "--notify", "ops", "--sample", "fail"])
-                .await?;
+            cluster.enqueue(&["-n", name, "--notify", "ops", "--sample", "fail"]).await?;
         }
         cluster.cli_ok(&["start"]).await?;
         eventually("the other alert is accepted", MESSAGE_TIMEOUT, async || {

@@ -47,24 +47,16 @@ fn restored_cluster_waits_for_start_command_and_repeats_no_run() {
         let deliveries = ["at-most-once", "at-least-once"];
         for delivery in deliveries {
             let script = recorder.argv_with_script(delivery, "exec sleep 300");
-            cluster
-                .enqueue_command(&["--name", delivery, "--delivery", delivery], &script)
-                .await?;
+            cluster.enqueue_command(&["--name", delivery, "--delivery", delivery], &script).await?;
             recorder.wait_for_starts(delivery, 1, RUN_RESTART_TIMEOUT).await?;
         }
-        cluster
-            .enqueue(&["--name", "later", "--in", "1h", "--sample", "ok"])
-            .await?;
+        cluster.enqueue(&["--name", "later", "--in", "1h", "--sample", "ok"]).await?;
         let file = cluster.file("backup");
         let (leader, made) = (cluster.leader().await?, cluster.file("made"));
-        let reply = cluster
-            .json_at(leader, &["cluster", "backup", path_to_str(&file)?])
-            .await?;
+        let reply = cluster.json_at(leader, &["cluster", "backup", path_to_str(&file)?]).await?;
         ensure!(reply["bytes"] == fs::metadata(&file)?.len(), "{reply}");
         let follower = cluster.follower().await?;
-        cluster
-            .cli_ok_at(follower, &["cluster", "backup", path_to_str(&made)?])
-            .await?;
+        cluster.cli_ok_at(follower, &["cluster", "backup", path_to_str(&made)?]).await?;
 
         // Both clusters live, and only the old one does anything.
         let new = start_restored_cluster(cluster, &file).await?;
@@ -79,15 +71,9 @@ fn restored_cluster_waits_for_start_command_and_repeats_no_run() {
             cluster.kill9(node).await?;
         }
         new.cli_ok(&["start"]).await?;
-        let starts = recorder
-            .wait_for_starts("at-least-once", 2, RUN_RESTART_TIMEOUT)
-            .await?;
+        let starts = recorder.wait_for_starts("at-least-once", 2, RUN_RESTART_TIMEOUT).await?;
         ensure!(starts[0].token != starts[1].token, "{starts:?}");
-        ensure!(
-            recorder.starts_by_note()["at-most-once"].len() == 1,
-            "{:?}",
-            recorder.starts()
-        );
+        ensure!(recorder.starts_by_note()["at-most-once"].len() == 1, "{:?}", recorder.starts());
         new.cli_ok(&["resolve", "at-most-once:1", "--as", "finished"]).await?;
         new.run_sample_task().await
     });
@@ -141,18 +127,14 @@ fn incomplete_and_existing_files_are_refused() {
 #[test]
 fn last_surviving_node_can_make_a_restorable_backup() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        cluster
-            .enqueue(&["--name", "later", "--in", "1h", "--sample", "ok"])
-            .await?;
+        cluster.enqueue(&["--name", "later", "--in", "1h", "--sample", "ok"]).await?;
         // It led, so it has everything that was acknowledged.
         let last = cluster.leader().await?;
         for node in (0..3).filter(|node| *node != last) {
             cluster.kill9(node).await?;
         }
         let file = cluster.file("backup");
-        cluster
-            .cli_ok_at(last, &["cluster", "backup", path_to_str(&file)?])
-            .await?;
+        cluster.cli_ok_at(last, &["cluster", "backup", path_to_str(&file)?]).await?;
         cluster.kill9(last).await?;
         let new = start_restored_cluster(cluster, &file).await?;
         new.cli_ok(&["start"]).await?;
@@ -165,22 +147,12 @@ fn the_cluster_makes_backups_and_keeps_the_newest() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let folder = cluster.file("backups");
         let order = json!({"backup": folder, "keep": 2}).to_string();
-        let line = [
-            "--name",
-            "nightly",
-            "--manual",
-            "--queue",
-            "sched.node",
-            "--payload",
-            &order,
-        ];
+        let line = ["--name", "nightly", "--manual", "--queue", "sched.node", "--payload", &order];
         cluster.enqueue(&line).await?;
         for _ in 0..3 {
             cluster.cli_ok(&["run", "nightly", "--wait"]).await?;
         }
-        let mut files: Vec<_> = fs::read_dir(&folder)?
-            .map(|entry| Ok(entry?.path()))
-            .collect::<Result<_>>()?;
+        let mut files: Vec<_> = fs::read_dir(&folder)?.map(|entry| Ok(entry?.path())).collect::<Result<_>>()?;
         files.sort();
         ensure!(files.len() == 2, "{files:?}");
         let said = cluster.cli_ok(&["logs", "nightly"]).await?;
@@ -189,14 +161,7 @@ fn the_cluster_makes_backups_and_keeps_the_newest() {
         let tasks = new.json(&["list"]).await?;
         ensure!(rows(&tasks)?.len() == 1, "{tasks}");
 
-        let wrong = [
-            "--queue",
-            "sched.node",
-            "--payload",
-            r#"{"backup": "relative"}"#,
-            "--tries",
-            "1",
-        ];
+        let wrong = ["--queue", "sched.node", "--payload", r#"{"backup": "relative"}"#, "--tries", "1"];
         let id = cluster.enqueue(&wrong).await?.to_string();
         cluster.cli(&["wait", &id]).await?;
         let run = cluster.json(&["get", &format!("{id}:1")]).await?.to_string();

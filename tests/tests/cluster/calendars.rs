@@ -75,19 +75,14 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
         let import = ["calendar", "import", "holidays", "--url", &page.url, "--tz", "UTC"];
         for (status, problem) in [
             ("404 Not Found", "answered 404"),
-            (
-                "302 Found\r\nLocation: http://169.254.169.254/latest",
-                "does not allow requests to 169.254.169.254",
-            ),
+            ("302 Found\r\nLocation: http://169.254.169.254/latest", "does not allow requests to 169.254.169.254"),
         ] {
             page.refuse(status);
             let refused = cluster.cli(&import).await?;
             ensure!(!refused.stderr.contains("canary"), "{refused}");
             refused.expect_failure(REFUSED, &[problem])?;
         }
-        cluster
-            .cli_fails(&["calendar", "get", "holidays"], NOT_FOUND, &["does not exist"])
-            .await?;
+        cluster.cli_fails(&["calendar", "get", "holidays"], NOT_FOUND, &["does not exist"]).await?;
         page.serve("2090-01-01");
         cluster.cli_ok(&import).await?;
         wait_for_calendar(cluster, "2090-01-01", 0).await?;
@@ -105,9 +100,7 @@ fn calendar_syncs_from_its_url_across_leader_changes() {
             let source = wait_for_calendar(cluster, "2090-01-02", failures).await?;
             ensure!(text(&source, "problem")?.contains("answered 503"), "{source}");
         }
-        let alarm = hook
-            .wait_for_problem("opened cluster:calendar:default/holidays", SYNC_TIMEOUT)
-            .await?;
+        let alarm = hook.wait_for_problem("opened cluster:calendar:default/holidays", SYNC_TIMEOUT).await?;
         ensure!(!alarm.body.to_string().contains("canary"), "{alarm:?}");
         let found = cluster.cli(&["check"]).await?.to_string();
         ensure!(found.contains("could not be read from its source since"), "{found}");
@@ -131,10 +124,7 @@ async fn wait_for_calendar(cluster: &Cluster, day: &str, failures: u32) -> Resul
     eventually("the calendar follows", SYNC_TIMEOUT, async || {
         let calendar = cluster.json(&["calendar", "get", "holidays"]).await?;
         let source = &calendar["source"];
-        ensure!(
-            calendar["days"] == json!([day]) && source["failures"] == failures,
-            "{calendar}"
-        );
+        ensure!(calendar["days"] == json!([day]) && source["failures"] == failures, "{calendar}");
         Ok(source.clone())
     })
     .await

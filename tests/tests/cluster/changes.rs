@@ -27,21 +27,14 @@ fn due_occurrences_of_a_replaced_schedule_are_missed() {
         // Tasks that are paused in the spool have no runs.
         run(cluster, "shutdown").await?;
         for name in ["updated", "moved"] {
-            run(
-                cluster,
-                &format!("enqueue --name {name} --every 10ms --count 3 --sample ok"),
-            )
-            .await?;
+            run(cluster, &format!("enqueue --name {name} --every 10ms --count 3 --sample ok")).await?;
             run(cluster, &format!("pause {name}")).await?;
         }
         run(cluster, "start").await?;
         // The spool is released in order, so this run ends after all their occurrences.
         run(cluster, "enqueue --name clock --sample ok,100").await?;
         cluster.wait_for_state("clock", "FINISHED", EVENT_TIMEOUT).await?;
-        for (name, change) in [
-            ("updated", "update updated --every 1h"),
-            ("moved", "move moved --in 1h"),
-        ] {
+        for (name, change) in [("updated", "update updated --every 1h"), ("moved", "move moved --in 1h")] {
             run(cluster, change).await?;
             let task = run(cluster, &format!("get {name}")).await?;
             ensure!(task["ledger"][0]["count"] == 3 && task["state"] == "FINISHED", "{task}");
@@ -72,11 +65,7 @@ fn on_closed_holds_after_the_spool_and_a_pause() {
 #[test]
 fn task_with_placement_can_be_moved() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        run(
-            cluster,
-            "enqueue --name a --in 1h --require gpu=yes --prefer disk=ssd --sample ok",
-        )
-        .await?;
+        run(cluster, "enqueue --name a --in 1h --require gpu=yes --prefer disk=ssd --sample ok").await?;
         run(cluster, "move a --at 2090-01-01T00:00:00Z").await?;
         let task = run(cluster, "get a").await?;
         ensure!(text(&task, "next_run")?.starts_with("2090-01-01"), "{task}");
@@ -99,10 +88,7 @@ fn changed_delay_starts_once() {
         cluster.kill9(0).await?;
         shim.set_clock(120_000)?;
         cluster.start_and_wait(0).await?;
-        eventually("the new delay", EVENT_TIMEOUT, async || {
-            apply_file(cluster, &file("2h")).await
-        })
-        .await?;
+        eventually("the new delay", EVENT_TIMEOUT, async || apply_file(cluster, &file("2h")).await).await?;
         let again = apply_file(cluster, &file("2h")).await?;
         ensure!(again == "unchanged", "{again}");
         Ok(())
@@ -128,16 +114,7 @@ fn earlier_definitions_are_listed_compared_and_restored() {
             tokens.push(text(&created, "token")?.parse()?);
         }
         let (submitter, viewer) = (&tokens[0], &tokens[1]);
-        let line = [
-            "enqueue",
-            "--name",
-            "a",
-            "--manual",
-            "--env",
-            "KEY=canary",
-            "--",
-            "/bin/true",
-        ];
+        let line = ["enqueue", "--name", "a", "--manual", "--env", "KEY=canary", "--", "/bin/true"];
         cluster.cli_ok(&line).await?;
         let first = run(cluster, "get a").await?["document"].clone();
         let update = ["update", "a", "--env", "KEY=other"];
@@ -149,10 +126,7 @@ fn earlier_definitions_are_listed_compared_and_restored() {
         ensure!(text(&list[0], "by")?.contains("the-submitter"), "{list}");
         let diff = cluster.cli_ok(&["revisions", "a", "--diff", "1"]).await?;
         ensure!(diff == "- action.env: KEY=canary\n+ action.env: KEY=other\n", "{diff}");
-        let seen = cluster
-            .cli_as(viewer, &["revisions", "a", "1"])
-            .await?
-            .expect_success()?;
+        let seen = cluster.cli_as(viewer, &["revisions", "a", "1"]).await?.expect_success()?;
         ensure!(seen.contains("KEY") && !seen.contains("canary"), "{seen}");
 
         let restore = ["update", "a", "--to-revision", "1"];

@@ -77,14 +77,8 @@ fn run_clock_correction_scenario(nodes: usize) {
         let newest = cluster.json(&["list", "--limit", "1000"]).await?;
         let last = crate::rows(&newest)?.iter().max_by_key(|task| task["id"].as_u64());
         let created = last.and_then(|task| task["created_at"].as_str());
-        let created = created
-            .context("no creation time")?
-            .parse::<sched_core::Timestamp>()?
-            .as_millis();
-        ensure!(
-            (created - now_ms()).abs() < CLOCK_CHECK_TIMEOUT.as_millis() as i64,
-            "{newest}"
-        );
+        let created = created.context("no creation time")?.parse::<sched_core::Timestamp>()?.as_millis();
+        ensure!((created - now_ms()).abs() < CLOCK_CHECK_TIMEOUT.as_millis() as i64, "{newest}");
         Ok(())
     });
 }
@@ -118,10 +112,7 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
             if !cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE) {
                 let _ = cluster.cli(&["cluster", "hand-over"]).await?;
             }
-            ensure!(
-                cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE),
-                "it has not led"
-            );
+            ensure!(cluster.nodes[SKEWED_NODE].log()?.contains(NO_CLOCK_MAJORITY_MESSAGE), "it has not led");
             Ok(())
         })
         .await?;
@@ -130,18 +121,12 @@ fn run_skewed_clock_scenario(ahead_ms: i64, way: &str) {
         ensure!(status.contains("nothing that waits for a time is started"), "{status}");
         // A relative time would be computed from a clock that may be wrong, permanently.
         let refused = cluster.cli(&["enqueue", "--in", "1s", "--sample", "ok"]).await?;
-        ensure!(
-            refused.code != 0 && refused.stderr.contains("do not confirm the leader's"),
-            "{refused}"
-        );
+        ensure!(refused.code != 0 && refused.stderr.contains("do not confirm the leader's"), "{refused}");
         // A task without a due time needs no clock.
         cluster.run_sample_task().await?;
         check_leadership_stable(cluster, right).await?;
         tokio::time::sleep_until(due + Duration::from_secs(1)).await;
-        ensure!(
-            !recorder.starts_by_note().contains_key("late"),
-            "started by an unconfirmed clock"
-        );
+        ensure!(!recorder.starts_by_note().contains_key("late"), "started by an unconfirmed clock");
 
         cluster.start_and_wait(dead).await?;
         recorder.wait_for_starts("late", 1, CLOCK_CHECK_TIMEOUT).await?;
@@ -171,10 +156,7 @@ async fn start_skewed_cluster(cluster: &mut Cluster, ahead_ms: i64) -> Result<u6
 
 async fn wait_for_unskewed_leader(cluster: &Cluster) -> Result<()> {
     eventually("a node leads whose clock is right", EVENT_TIMEOUT, async || {
-        ensure!(
-            cluster.leader().await? != SKEWED_NODE,
-            "the node with the wrong clock leads"
-        );
+        ensure!(cluster.leader().await? != SKEWED_NODE, "the node with the wrong clock leads");
         Ok(())
     })
     .await
@@ -203,10 +185,7 @@ async fn check_leadership_stable(cluster: &Cluster, right: usize) -> Result<()> 
     .await?;
     let after = cluster.nodes[right].status().await?.term;
     // Allow for elections on a busy machine.
-    ensure!(
-        after <= term + 3,
-        "leadership went back and forth: term {term}, then {after}"
-    );
+    ensure!(after <= term + 3, "leadership went back and forth: term {term}, then {after}");
     Ok(())
 }
 
@@ -221,16 +200,10 @@ async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<(
         let leader = &cluster.nodes[cluster.leader().await?];
         let (_, page) = leader.get("/metrics").await?;
         let name = format!("sched_voter_clock_ahead_seconds{{node=\"{id}\"}} ");
-        let value = page
-            .lines()
-            .find_map(|line| line.strip_prefix(&name))
-            .context("no metric")?;
+        let value = page.lines().find_map(|line| line.strip_prefix(&name)).context("no metric")?;
         let apart_ms = value.parse::<f64>()?.abs() * 1000.0 - CLOCK_SKEW_MS as f64;
         ensure!(apart_ms.abs() < CLOCK_ERROR_MS_MAX as f64, "{value}");
-        ensure!(
-            leader.log()?.contains("a voter's clock differs from leader time"),
-            "not in the log"
-        );
+        ensure!(leader.log()?.contains("a voter's clock differs from leader time"), "not in the log");
         Ok(())
     })
     .await?;
@@ -250,13 +223,8 @@ async fn check_task_runs_on_time(cluster: &Cluster, recorder: &Recorder, through
     let line: Vec<&str> = line.into_iter().chain(argv.iter().map(String::as_str)).collect();
     let asked = tokio::time::Instant::now();
     let reply = cluster.json_at(through, &line).await?;
-    let heard = recorder
-        .wait_for_starts(&note, 1, Duration::from_secs(2) + EVENT_TIMEOUT)
-        .await?;
-    ensure!(
-        heard[0].heard - asked >= Duration::from_secs(2),
-        "started early: {heard:?}"
-    );
+    let heard = recorder.wait_for_starts(&note, 1, Duration::from_secs(2) + EVENT_TIMEOUT).await?;
+    ensure!(heard[0].heard - asked >= Duration::from_secs(2), "started early: {heard:?}");
     let id = reply["id"].as_u64().context("an id")?.to_string();
     cluster.cli_ok(&["wait", &id]).await?;
     let runs = cluster.json(&["runs", &id]).await?;
@@ -268,16 +236,7 @@ async fn check_task_runs_on_time(cluster: &Cluster, recorder: &Recorder, through
 async fn check_backup_timestamp(cluster: &Cluster) -> Result<()> {
     let folder = cluster.file("backups");
     let order = json!({"backup": folder}).to_string();
-    let line = [
-        "enqueue",
-        "--wait",
-        "--require",
-        "clock=off",
-        "--queue",
-        "sched.node",
-        "--payload",
-        &order,
-    ];
+    let line = ["enqueue", "--wait", "--require", "clock=off", "--queue", "sched.node", "--payload", &order];
     cluster.cli_ok(&line).await?;
     let file = std::fs::read_dir(&folder)?.next().context("no backup")??.file_name();
     let name = file.to_string_lossy();
@@ -291,23 +250,13 @@ async fn check_backup_timestamp(cluster: &Cluster) -> Result<()> {
 /// Checks that the times of all tasks are true, also for the task that is due in a year.
 async fn check_task_timestamps(cluster: &Cluster, begun_ms: i64, canary: u64) -> Result<()> {
     let leader = cluster.leader().await?;
-    let reply = cluster.nodes[leader]
-        .api()
-        .list_tasks(v1::ListTasksRequest::default())
-        .await?;
+    let reply = cluster.nodes[leader].api().list_tasks(v1::ListTasksRequest::default()).await?;
     let true_time = begun_ms - CLOCK_ERROR_MS_MAX..now_ms() + CLOCK_ERROR_MS_MAX;
     let tasks = reply.into_inner().tasks;
     ensure!(tasks.len() == 7, "{} tasks", tasks.len());
     for task in tasks {
-        for stamp in [Some(task.created_at_unix_ms), task.ended_at_unix_ms]
-            .into_iter()
-            .flatten()
-        {
-            ensure!(
-                true_time.contains(&stamp),
-                "task {}: {stamp}, not in {true_time:?}",
-                task.id
-            );
+        for stamp in [Some(task.created_at_unix_ms), task.ended_at_unix_ms].into_iter().flatten() {
+            ensure!(true_time.contains(&stamp), "task {}: {stamp}, not in {true_time:?}", task.id);
         }
         let due = task.next_run.and_then(|next| next.next);
         match due {

@@ -13,24 +13,15 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 #[test]
 fn damaged_log_stops_only_its_node() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        figures::measure_enqueues(
-            cluster,
-            "something to damage",
-            SubmitMode::Batch(32),
-            Duration::from_secs(1),
-        )
-        .await?;
+        figures::measure_enqueues(cluster, "something to damage", SubmitMode::Batch(32), Duration::from_secs(1))
+            .await?;
         let damaged = cluster.follower().await?;
         cluster.kill9(damaged).await?;
         ensure!(check(cluster, damaged).await?.0, "an undamaged folder passes the check");
         let file = largest_data_file(&cluster.nodes[damaged].data.join("groups/0/log"))?;
         flip_bits(&file)?;
 
-        let name = file
-            .file_name()
-            .and_then(|name| name.to_str())
-            .context("a file has a name")?
-            .to_owned();
+        let name = file.file_name().and_then(|name| name.to_str()).context("a file has a name")?.to_owned();
         let (fine, said) = check(cluster, damaged).await?;
         ensure!(!fine && said.contains(&name), "the check must name {name}: {said}");
         let seen = cluster.nodes[damaged].log()?.len();
@@ -38,10 +29,7 @@ fn damaged_log_stops_only_its_node() {
         let status = cluster.wait_for_exit(damaged, EXIT_TIMEOUT).await?;
         let log = cluster.nodes[damaged].log()?;
         let said = log.get(seen..).context("a log only grows")?;
-        ensure!(
-            !status.success() && !said.contains("panicked"),
-            "ended with {status}: {said}"
-        );
+        ensure!(!status.success() && !said.contains("panicked"), "ended with {status}: {said}");
         ensure!(said.contains(&name), "the message must name {name}: {said}");
         cluster.run_sample_task().await
     });
@@ -67,20 +55,12 @@ fn damaged_journal_stops_only_the_worker() {
         cluster.start_and_wait(0).await?;
 
         let log = cluster.nodes[0].log()?;
-        ensure!(
-            log.contains("worker not started") && log.contains("is damaged at byte"),
-            "{log}"
-        );
+        ensure!(log.contains("worker not started") && log.contains("is damaged at byte"), "{log}");
         let path = journal.display().to_string();
         eventually("every page says it", EXIT_TIMEOUT, async || {
             for line in [&["status"][..], &["check"], &["workers"]] {
                 let said = cluster.cli(line).await?;
-                for part in [
-                    path.as_str(),
-                    "is damaged at byte",
-                    "move the file away",
-                    "schedcli resolve",
-                ] {
+                for part in [path.as_str(), "is damaged at byte", "move the file away", "schedcli resolve"] {
                     ensure!(said.stdout.contains(part), "expected {part:?}: {said}");
                 }
             }
@@ -89,10 +69,7 @@ fn damaged_journal_stops_only_the_worker() {
             Ok(())
         })
         .await?;
-        ensure!(
-            cluster.cli(&["check"]).await?.code == 1,
-            "the check finds nothing wrong"
-        );
+        ensure!(cluster.cli(&["check"]).await?.code == 1, "the check finds nothing wrong");
         for (node, faulty) in [(0, 1.0), (1, 0.0)] {
             ensure!(cluster.nodes[node].metric("sched_worker_faulty").await? == faulty);
         }
@@ -148,10 +125,7 @@ fn largest_data_file(folder: &Path) -> Result<PathBuf> {
     let mut found = Vec::new();
     walk(folder, &mut found)?;
     found.sort();
-    found
-        .pop()
-        .map(|(_, path)| path)
-        .with_context(|| format!("no files in {}", folder.display()))
+    found.pop().map(|(_, path)| path).with_context(|| format!("no files in {}", folder.display()))
 }
 
 fn walk(folder: &Path, found: &mut Vec<(u64, PathBuf)>) -> Result<()> {
@@ -159,10 +133,7 @@ fn walk(folder: &Path, found: &mut Vec<(u64, PathBuf)>) -> Result<()> {
         let path = entry?.path();
         if path.is_dir() {
             walk(&path, found)?;
-        } else if path
-            .extension()
-            .is_some_and(|ending| ending == "log" || ending == "sst")
-        {
+        } else if path.extension().is_some_and(|ending| ending == "log" || ending == "sst") {
             found.push((std::fs::metadata(&path)?.len(), path));
         }
     }

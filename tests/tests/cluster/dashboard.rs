@@ -42,15 +42,9 @@ fn starts_missed_during_a_pause_appear_on_the_home_page() {
         let missed = rows(&ledger)?.iter().find(|line| line["fact"] == "missed");
         let missed = missed.context("no missed starts")?;
         let last = text(missed, "last").or_else(|_| text(missed, "scheduled_at"))?;
-        let made = cluster
-            .json(&["backfill", "sync-stock", "--from", last, "--to", last])
-            .await?;
-        cluster
-            .wait_for_state(text(&made[0], "run")?, "FINISHED", EVENT_TIMEOUT)
-            .await?;
-        cluster
-            .cli_ok(&["delete-history", "sync-stock", "--state", "finished", "--yes"])
-            .await?;
+        let made = cluster.json(&["backfill", "sync-stock", "--from", last, "--to", last]).await?;
+        cluster.wait_for_state(text(&made[0], "run")?, "FINISHED", EVENT_TIMEOUT).await?;
+        cluster.cli_ok(&["delete-history", "sync-stock", "--state", "finished", "--yes"]).await?;
         // Viewers of one address share a page for a second, so this one has an address of its own.
         let (_, page) = cluster.nodes[0].get("/ui/now?tz=UTC").await?;
         ensure!(page.contains("The scheduler is healthy."), "{page}");
@@ -96,16 +90,9 @@ fn a_logout_ends_the_session_on_every_node() {
         let (_, cookie) = log_in(cluster, CLUSTER_TLS_SERVER_NAME).await?;
         let page = browse(cluster, 2, ("GET", "/ui/now"), &[&cookie], "").await?;
         ensure!(page.status == 200, "{page:?}");
-        let form = format!(
-            "key={}&proof={}",
-            field(&page.body, "key")?,
-            field(&page.body, "proof")?
-        );
+        let form = format!("key={}&proof={}", field(&page.body, "key")?, field(&page.body, "proof")?);
         let answer = browse(cluster, 1, ("POST", "/logout"), &[FORM_CONTENT_TYPE, &cookie], &form).await?;
-        ensure!(
-            answer.status == 303 && answer.header("location") == Some("login"),
-            "{answer:?}"
-        );
+        ensure!(answer.status == 303 && answer.header("location") == Some("login"), "{answer:?}");
         for node in 0..cluster.nodes.len() {
             let page = browse(cluster, node, ("GET", "/ui/now"), &[&cookie], "").await?;
             let login = page.header("location").unwrap_or_default();
@@ -133,9 +120,7 @@ fn rate_limited_page_has_a_retry_after_header() {
 /// Two clusters can share a host, each below a path that its proxy removes.
 #[test]
 fn session_cookie_is_scoped_to_the_proxy_path() {
-    let plan = Plan::nodes(1)
-        .with_arg("--web-url=https://example.org/sched")
-        .with_arg("--web-names=example.org");
+    let plan = Plan::nodes(1).with_arg("--web-url=https://example.org/sched").with_arg("--web-names=example.org");
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
         for (host, name, path, first) in [
             ("example.org", "__Secure-sched=", "; Path=/sched/;", "/sched/ui/now"),
@@ -167,19 +152,13 @@ fn page_of_a_parent_lists_its_children_which_link_back() {
             ensure!(rows.len() == workers.len(), "{rows:?}");
             for ((row, worker), number) in rows.iter().zip(&workers).zip(2..) {
                 let is_linked = row.contains(&format!("runs/{task}:{number}\""));
-                ensure!(
-                    row.starts_with(&format!("{worker}<dd>")) && is_linked && row.contains("FINISHED"),
-                    "{row}"
-                );
+                ensure!(row.starts_with(&format!("{worker}<dd>")) && is_linked && row.contains("FINISHED"), "{row}");
             }
             Ok(())
         })
         .await?;
         let (_, page) = cluster.nodes[0].get(&format!("/ui/runs/{task}:2")).await?;
-        ensure!(
-            page.contains(&format!("runs/{parent}\"")) && !page.contains("<section id=\"children\">"),
-            "{page}"
-        );
+        ensure!(page.contains(&format!("runs/{parent}\"")) && !page.contains("<section id=\"children\">"), "{page}");
         Ok(())
     });
 }

@@ -18,34 +18,18 @@ async fn defaults(cluster: &Cluster, task: &str) -> Result<Value> {
 #[test]
 fn settings_are_replicated_and_do_not_change_existing_tasks() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        cluster
-            .enqueue(&["--manual", "--name", "old", "--sample", "ok"])
-            .await?;
+        cluster.enqueue(&["--manual", "--name", "old", "--sample", "ok"]).await?;
         let follower = cluster.follower().await?;
-        cluster
-            .cli_ok_at(
-                follower,
-                &["config", "set", "tries=3", "retry_delay=1s", "overlap=queue-one"],
-            )
-            .await?;
+        cluster.cli_ok_at(follower, &["config", "set", "tries=3", "retry_delay=1s", "overlap=queue-one"]).await?;
         let leader = cluster.kill_leader().await?;
         for index in (0..3).filter(|index| *index != leader) {
-            let settings = cluster
-                .cli_ok_at(index, &["config", "list", "--deadline", "15s"])
-                .await?;
+            let settings = cluster.cli_ok_at(index, &["config", "list", "--deadline", "15s"]).await?;
             ensure!(settings.contains("queue-one"), "node {index} has lost a setting");
         }
-        cluster
-            .enqueue(&["--manual", "--name", "new", "--sample", "ok"])
-            .await?;
-        cluster
-            .enqueue(&["--manual", "--name", "own", "--tries", "2", "--sample", "ok"])
-            .await?;
-        let (old, new, own) = (
-            defaults(cluster, "old").await?,
-            defaults(cluster, "new").await?,
-            defaults(cluster, "own").await?,
-        );
+        cluster.enqueue(&["--manual", "--name", "new", "--sample", "ok"]).await?;
+        cluster.enqueue(&["--manual", "--name", "own", "--tries", "2", "--sample", "ok"]).await?;
+        let (old, new, own) =
+            (defaults(cluster, "old").await?, defaults(cluster, "new").await?, defaults(cluster, "own").await?);
         ensure!(old["tries"] == "1" && old["overlap"] == "skip", "{old}");
         ensure!(new["tries"] == "3" && new["overlap"] == "queue-one", "{new}");
         ensure!(own.get("tries").is_none() && own["retry_delay"] == "1s", "{own}");
@@ -79,17 +63,12 @@ fn changed_definition_applies_from_the_next_run() {
         ensure!(changed["owner"] == "ann", "{changed}");
         cluster.cli_ok(&["start"]).await?;
         let started = cluster.json(&["get", "x"]).await?;
-        ensure!(
-            started["generation"] == changed["generation"],
-            "{changed}, then {started}"
-        );
+        ensure!(started["generation"] == changed["generation"], "{changed}, then {started}");
 
         let deleted = cluster.json(&["delete-history", "x", "--yes"]).await?;
         ensure!(deleted["runs"] == 2, "{deleted}");
         ensure!(cluster.count(&["runs", "x"]).await? == 0, "nothing is left");
-        cluster
-            .cli_fails(&["update", "nobody", "--tries", "2"], NOT_FOUND, &["nobody"])
-            .await?;
+        cluster.cli_fails(&["update", "nobody", "--tries", "2"], NOT_FOUND, &["nobody"]).await?;
         Ok(())
     });
 }
@@ -97,17 +76,12 @@ fn changed_definition_applies_from_the_next_run() {
 #[test]
 fn mistakes_that_would_fail_a_run_are_warned_of() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let set = cluster
-            .cli_with_input(&["secret", "set", "db"], Some(&b"open sesame"[..]))
-            .await?;
+        let set = cluster.cli_with_input(&["secret", "set", "db"], Some(&b"open sesame"[..])).await?;
         set.expect_success()?;
         let hook = "https://example.org/#secret=hook";
         let mistakes: [(&[&str], &str); 5] = [
             (&["--secret-env", "A=bd", "--", "true"], "secret \"bd\" does not exist"),
-            (
-                &["--secret-env", "A=db", "--", "true"],
-                "\"db\" does not exist in namespace \"shop\"",
-            ),
+            (&["--secret-env", "A=db", "--", "true"], "\"db\" does not exist in namespace \"shop\""),
             (&["--notify", hook, "--", "true"], "secret \"hook\" does not exist"),
             (&["--", "cd /tmp && ls | wc -l"], "/bin/sh -c"),
             (&["--", "/bin/echo hello"], "is one word"),
@@ -121,11 +95,7 @@ fn mistakes_that_would_fail_a_run_are_warned_of() {
                 vec!["explain", &name],
             ] {
                 let said = cluster.cli(&[&["-n", "shop"][..], &line[..]].concat()).await?;
-                let text = if line[0] == "explain" {
-                    &said.stdout
-                } else {
-                    &said.stderr
-                };
+                let text = if line[0] == "explain" { &said.stdout } else { &said.stderr };
                 ensure!(said.code == 0 && text.contains(expected), "{said}");
             }
         }

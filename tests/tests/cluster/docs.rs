@@ -64,10 +64,7 @@ const CALENDAR: &str = "BEGIN:VCALENDAR\nBEGIN:VEVENT\nSUMMARY:Public holiday\nD
 /// Files that readers have and pages do not create.
 const FILES: [(&str, &str); 5] = [
     ("api.key", "open sesame\n"),
-    (
-        "job.yaml",
-        "spec: {template: {spec: {containers: [{name: backup, image: acme/backup}]}}}\n",
-    ),
+    ("job.yaml", "spec: {template: {spec: {containers: [{name: backup, image: acme/backup}]}}}\n"),
     ("maintenance-windows.ics", CALENDAR),
     ("public-holidays.ics", CALENDAR),
     ("team.ics", CALENDAR),
@@ -154,10 +151,8 @@ fn run_page_commands(page: &str, nodes: usize) {
             .await?;
         }
         std::os::unix::fs::symlink(binaries::repository().join("examples"), cluster.file("examples"))?;
-        let typed: String = blocks
-            .iter()
-            .map(|block| format!("echo '{BLOCK_SEPARATOR}'\n{}\n", block.commands))
-            .collect();
+        let typed: String =
+            blocks.iter().map(|block| format!("echo '{BLOCK_SEPARATOR}'\n{}\n", block.commands)).collect();
         let typed = typed
             // The programs are built already, and this is one of the tests.
             .replace("\nmake demo ", "\n")
@@ -182,17 +177,11 @@ fn run_page_commands(page: &str, nodes: usize) {
         let ended = timeout(PAGE_LIMIT, bash.stdout(log.try_clone()?).stderr(log).status()).await;
         let printed = String::from_utf8_lossy(&std::fs::read(cluster.file("printed"))?).into_owned();
         let status = ended.with_context(|| format!("{page} takes too long:\n{printed}"))??;
-        ensure!(
-            status.success(),
-            "{page}: {status}\n{printed}{}",
-            logs(cluster.folder())?
-        );
+        ensure!(status.success(), "{page}: {status}\n{printed}{}", logs(cluster.folder())?);
         for (block, printed) in blocks.iter().zip(printed.split(BLOCK_SEPARATOR).skip(1)) {
             for shown in block.shown.lines() {
                 ensure!(
-                    printed
-                        .lines()
-                        .any(|line| matches_pattern(&normalize_line(line), &normalize_line(shown))),
+                    printed.lines().any(|line| matches_pattern(&normalize_line(line), &normalize_line(shown))),
                     "{page}, line {}: these commands do not print {shown:?}:\n{printed}",
                     block.line
                 );
@@ -258,11 +247,7 @@ fn documented_output_is_compared_ignoring_numbers() {
         ("{\"a\":1,\"b\":2}", "\"a\"", false),
         ("abc", "…", true),
     ] {
-        assert_eq!(
-            matches_pattern(&normalize_line(line), &normalize_line(shown)),
-            expected,
-            "{line:?} {shown:?}"
-        );
+        assert_eq!(matches_pattern(&normalize_line(line), &normalize_line(shown)), expected, "{line:?} {shown:?}");
     }
 }
 
@@ -277,9 +262,8 @@ fn each_page_with_commands_has_a_test() {
         // `tests/kubernetes/chart.sh` follows that page.
         .filter(|name| name.ends_with(".md") && name != "docs/kubernetes.md")
         .chain(["README.md".to_owned()]);
-    let with_commands: BTreeSet<String> = pages
-        .filter(|page| !blocks(&read(page).expect("a page")).is_empty())
-        .collect();
+    let with_commands: BTreeSet<String> =
+        pages.filter(|page| !blocks(&read(page).expect("a page")).is_empty()).collect();
     let followed: BTreeSet<String> = PAGES.iter().map(ToString::to_string).collect();
     assert_eq!(followed, with_commands, "list the pages with commands in this file");
 }
@@ -291,11 +275,7 @@ fn three_machines_form_a_cluster_with_the_documented_settings() {
         let page = read("docs/install.md")?;
         let (_, settings) = page.split_once("```ini\n").context("the page has settings")?;
         let (settings, _) = settings.split_once("```").context("the block ends")?;
-        let hosts = [
-            ports::random_loopback_host(),
-            ports::random_loopback_host(),
-            ports::random_loopback_host(),
-        ];
+        let hosts = [ports::random_loopback_host(), ports::random_loopback_host(), ports::random_loopback_host()];
         let mut nodes = Vec::new();
         for (index, own) in hosts.iter().enumerate() {
             let mut node = shell(cluster, "exec schednode run")?;
@@ -318,10 +298,7 @@ fn three_machines_form_a_cluster_with_the_documented_settings() {
         eventually("the cluster forms", EVENT_TIMEOUT, async || {
             let mut status = shell(cluster, "schedcli status")?;
             cluster.keys.set_credentials(&mut status);
-            let output = status
-                .env("SCHED_ENDPOINT", format!("{}:7400", hosts[0]))
-                .output()
-                .await?;
+            let output = status.env("SCHED_ENDPOINT", format!("{}:7400", hosts[0])).output().await?;
             ensure!(output.status.success(), "{output:?}\n{}", logs(cluster.folder())?);
             Ok(())
         })
@@ -343,11 +320,7 @@ fn example_tasks_are_created_once_and_run() {
             let results = rows(&tasks)?.iter().all(|task| task["result"] == expected);
             ensure!(rows(&tasks)?.len() == 10 && results, "expected 10 {expected}: {tasks}");
         }
-        cluster
-            .cli(&["run", "dump-database", "--wait"])
-            .await?
-            .expect_success()
-            .map(drop)
+        cluster.cli(&["run", "dump-database", "--wait"]).await?.expect_success().map(drop)
     });
 }
 
@@ -358,10 +331,7 @@ fn a_user_logs_in_once_with_the_printed_command() {
         let create = ["token", "create", "ann", "--role", "submitter", "-n", "shop"];
         let login = cluster.cli(&create).await?.expect_success()?;
         // Ann has no other credentials. The command gives her access to one namespace.
-        let script = format!(
-            "{} && schedcli --namespace shop enqueue --sample ok --wait",
-            login.trim()
-        );
+        let script = format!("{} && schedcli --namespace shop enqueue --sample ok --wait", login.trim());
         let output = timeout(EVENT_TIMEOUT, shell(cluster, &script)?.output()).await??;
         ensure!(output.status.success(), "{script}\n{output:?}");
         let output = timeout(EVENT_TIMEOUT, shell(cluster, "schedcli enqueue --sample ok")?.output()).await??;
@@ -374,17 +344,12 @@ fn a_user_logs_in_once_with_the_printed_command() {
 
 /// Returns a shell command that runs in the cluster's folder with our binaries in PATH. Its remaining processes end with the test.
 fn shell(cluster: &Cluster, script: &str) -> Result<Command> {
-    let folder = binaries::path("schednode")?
-        .parent()
-        .context("a binary is in a folder")?
-        .to_owned();
+    let folder = binaries::path("schednode")?.parent().context("a binary is in a folder")?.to_owned();
     let path = std::env::var("PATH").unwrap_or_default();
     let mut bash = Command::new("bash");
     // The home folder of a user without keys and contexts. The first node creates a key there.
     keys::isolate_environment(&mut bash, &cluster.file("reader"));
-    bash.args(["-c", script])
-        .current_dir(cluster.folder())
-        .env("PATH", format!("{}:{path}", folder.display()));
+    bash.args(["-c", script]).current_dir(cluster.folder()).env("PATH", format!("{}:{path}", folder.display()));
     bash.stdin(Stdio::null()).kill_on_drop(true);
     Ok(bash)
 }

@@ -23,9 +23,7 @@ fn follower_of_a_backfill_gets_each_day_with_its_result() {
         let script = r#"echo "$SCHED_SCHEDULED_AT"; echo "after $SCHED_AFTER_RUN got $(cat "$SCHED_INPUTS/extract")""#;
         let load = enqueue_script(cluster, "--name load --after-each extract", script).await?;
         let (from, to) = ("2020-12-31T00:00:00Z", "2023-01-02T00:00:00Z");
-        cluster
-            .cli_ok(&["backfill", "extract", "--from", from, "--to", to])
-            .await?;
+        cluster.cli_ok(&["backfill", "extract", "--from", from, "--to", to]).await?;
         for number in 1..=3 {
             let run = format!("{load}:{number}");
             let run = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
@@ -56,9 +54,7 @@ fn end_of_a_follower_is_announced_when_its_parent_is_dequeued() {
         enqueue_script(cluster, &flags, "true").await?;
         let dequeued = cluster.cli(&["dequeue", "dump"]).await?;
         ensure!(dequeued.stderr.contains("upload"), "{dequeued}");
-        let sent = hook
-            .wait_for_problem("opened missed:2", crate::alerts::MESSAGE_TIMEOUT)
-            .await?;
+        let sent = hook.wait_for_problem("opened missed:2", crate::alerts::MESSAGE_TIMEOUT).await?;
         ensure!(sent.body.to_string().contains("which it follows"), "{sent:?}");
         let check = cluster.cli(&["check"]).await?;
         ensure!(check.stdout.contains("runs no more"), "{check}");
@@ -85,16 +81,11 @@ fn export_has_the_present_name_of_a_parent() {
 #[test]
 fn export_warns_of_tasks_that_another_cluster_would_repeat_or_refuse() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        cluster
-            .cli_ok(&["enqueue", "--name", "migrate", "--sample", "ok", "--wait"])
-            .await?;
+        cluster.cli_ok(&["enqueue", "--name", "migrate", "--sample", "ok", "--wait"]).await?;
         enqueue_script(cluster, "--name approve --manual", "true").await?;
         enqueue_script(cluster, "--name deploy --after migrate,approve", "true").await?;
         let all = cluster.cli(&["export"]).await?;
-        ensure!(
-            all.code == 0 && all.stderr.contains("deploy depends on migrate"),
-            "{all}"
-        );
+        ensure!(all.code == 0 && all.stderr.contains("deploy depends on migrate"), "{all}");
         ensure!(!all.stderr.contains("approve"), "{all}");
         let ended = cluster.cli(&["export", "migrate"]).await?;
         ensure!(ended.stderr.contains("would run it again"), "{ended}");
@@ -108,28 +99,16 @@ fn children_get_the_inputs_of_their_parent() {
         // This waits for the node's worker.
         crate::run_on_each_node(cluster).await?;
         let yearly = "--every 365d --anchor 2020-01-01T00:00:00Z";
-        enqueue_script(
-            cluster,
-            &format!("--name build {yearly}"),
-            r#"printf v7 > "$SCHED_RESULT""#,
-        )
-        .await?;
+        enqueue_script(cluster, &format!("--name build {yearly}"), r#"printf v7 > "$SCHED_RESULT""#).await?;
         let mut tasks = Vec::new();
-        for flags in [
-            "--name after --after-each build".to_owned(),
-            format!("--name needs {yearly} --needs build"),
-        ] {
+        for flags in ["--name after --after-each build".to_owned(), format!("--name needs {yearly} --needs build")] {
             let script = r#"test "$(cat "$SCHED_INPUTS/build")" = v7"#;
             tasks.push(enqueue_script(cluster, &format!("{flags} --each-worker"), script).await?);
         }
         let day = "2020-01-01T00:00:00Z";
-        cluster
-            .cli_ok(&["backfill", "needs", "build", "--from", day, "--to", day])
-            .await?;
+        cluster.cli_ok(&["backfill", "needs", "build", "--from", day, "--to", day]).await?;
         for task in tasks {
-            cluster
-                .wait_for_state(&format!("{task}:2"), "FINISHED", EVENT_TIMEOUT)
-                .await?;
+            cluster.wait_for_state(&format!("{task}:2"), "FINISHED", EVENT_TIMEOUT).await?;
         }
         Ok(())
     });

@@ -53,10 +53,7 @@ fn initial_members_are_ignored_with_existing_data() {
             cluster.nodes[index].set_arguments(alone);
         }
         cluster.start_all().await?;
-        ensure!(
-            check_nodes_agree(cluster).await? == before,
-            "another cluster was formed"
-        );
+        ensure!(check_nodes_agree(cluster).await? == before, "another cluster was formed");
         cluster.cli_ok(&["get", &id]).await.map(drop)
     });
 }
@@ -80,31 +77,18 @@ fn wiped_node_forms_no_second_cluster() {
         let peers: Vec<_> = cluster.nodes.iter().map(|node| node.peer.clone()).collect();
         cluster.nodes[wiped].set_arguments(vec!["--join".to_owned(), peers.join(",")]);
         cluster.start(wiped)?;
-        eventually(
-            "the new node has replaced the lost one",
-            SCENARIO_TIMEOUT / 2,
-            async || {
-                let (nodes, id) = (
-                    cluster.json(&["cluster", "nodes"]).await?,
-                    cluster.nodes[wiped].id()?.to_string(),
-                );
-                let rows = nodes.as_array().context("no list of nodes")?;
-                let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
-                ensure!(rows.len() == 3 && votes, "{nodes}");
-                Ok(())
-            },
-        )
+        eventually("the new node has replaced the lost one", SCENARIO_TIMEOUT / 2, async || {
+            let (nodes, id) = (cluster.json(&["cluster", "nodes"]).await?, cluster.nodes[wiped].id()?.to_string());
+            let rows = nodes.as_array().context("no list of nodes")?;
+            let votes = rows.iter().any(|row| row["id"] == id && row["role"] != "LEARNER");
+            ensure!(rows.len() == 3 && votes, "{nodes}");
+            Ok(())
+        })
         .await?;
         for index in 0..3 {
-            ensure!(
-                cluster.nodes[index].status().await?.cluster == before,
-                "the cluster has changed"
-            );
+            ensure!(cluster.nodes[index].status().await?.cluster == before, "the cluster has changed");
         }
-        cluster
-            .cli_ok(&["enqueue", "--in", "1h", "--sample", "ok"])
-            .await
-            .map(drop)
+        cluster.cli_ok(&["enqueue", "--in", "1h", "--sample", "ok"]).await.map(drop)
     });
 }
 
@@ -133,9 +117,7 @@ fn data_folder_in_use_or_with_foreign_files_is_rejected() {
 #[test]
 fn single_node_forms_a_cluster() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        cluster
-            .cli_ok(&["enqueue", "--in", "100ms", "--sample", "ok", "--wait"])
-            .await?;
+        cluster.cli_ok(&["enqueue", "--in", "100ms", "--sample", "ok", "--wait"]).await?;
         cluster.kill9(0).await?;
         cluster.start_and_wait(0).await?;
         let done = cluster.json(&["list", "--state", "FINISHED"]).await?;
@@ -148,10 +130,7 @@ fn single_node_forms_a_cluster() {
 async fn wait_until_live(cluster: &mut Cluster, index: usize) -> Result<()> {
     eventually("the node answers", EXIT_TIMEOUT, async || {
         cluster.nodes[index].check_alive()?;
-        ensure!(
-            http::get(&cluster.nodes[index].client, "/livez").await?.0 == 200,
-            "not alive"
-        );
+        ensure!(http::get(&cluster.nodes[index].client, "/livez").await?.0 == 200, "not alive");
         Ok(())
     })
     .await
@@ -161,10 +140,7 @@ async fn wait_until_live(cluster: &mut Cluster, index: usize) -> Result<()> {
 async fn wait_until_forming(cluster: &mut Cluster, index: usize) -> Result<()> {
     wait_until_live(cluster, index).await?;
     let (status, body) = http::get(&cluster.nodes[index].client, "/readyz").await?;
-    ensure!(
-        status == 503 && body.contains("forming"),
-        "expected a cluster that is forming: {status} {body}"
-    );
+    ensure!(status == 503 && body.contains("forming"), "expected a cluster that is forming: {status} {body}");
     Ok(())
 }
 
@@ -172,25 +148,11 @@ async fn wait_until_forming(cluster: &mut Cluster, index: usize) -> Result<()> {
 async fn check_nodes_agree(cluster: &Cluster) -> Result<String> {
     let leader = cluster.leader().await?;
     let expected = cluster.nodes[leader].status().await?;
-    ensure!(
-        expected.nodes.len() == cluster.nodes.len(),
-        "members: {:?}",
-        expected.nodes
-    );
+    ensure!(expected.nodes.len() == cluster.nodes.len(), "members: {:?}", expected.nodes);
     for node in &cluster.nodes {
         let status = node.status().await?;
-        ensure!(
-            status.cluster == expected.cluster,
-            "{} is in cluster {}",
-            node.name,
-            status.cluster
-        );
-        ensure!(
-            status.leader == expected.leader,
-            "{} follows {:?}",
-            node.name,
-            status.leader
-        );
+        ensure!(status.cluster == expected.cluster, "{} is in cluster {}", node.name, status.cluster);
+        ensure!(status.leader == expected.leader, "{} follows {:?}", node.name, status.leader);
     }
     Ok(expected.cluster)
 }

@@ -30,31 +30,16 @@ enum FrontEnd {
 }
 
 impl FrontEnd {
-    const ALL: [Self; 6] = [
-        Self::JsonFile,
-        Self::YamlFile,
-        Self::Post,
-        Self::Put,
-        Self::Dashboard,
-        Self::Python,
-    ];
+    const ALL: [Self; 6] = [Self::JsonFile, Self::YamlFile, Self::Post, Self::Put, Self::Dashboard, Self::Python];
 
     /// Submits a document with a name, and returns all that the front end says.
     async fn submit(self, cluster: &Cluster, document: &Value) -> Result<String> {
         let (node, json) = (&cluster.nodes[0], document.to_string());
         Ok(match self {
-            Self::JsonFile => {
-                cluster
-                    .cli_with_input(&["enqueue", "-f", "-"], Some(json.as_bytes()))
-                    .await?
-                    .stderr
-            }
+            Self::JsonFile => cluster.cli_with_input(&["enqueue", "-f", "-"], Some(json.as_bytes())).await?.stderr,
             Self::YamlFile => {
                 let yaml = format!("---\n{json}");
-                cluster
-                    .cli_with_input(&["enqueue", "-f", "-"], Some(yaml.as_bytes()))
-                    .await?
-                    .stderr
+                cluster.cli_with_input(&["enqueue", "-f", "-"], Some(yaml.as_bytes())).await?.stderr
             }
             Self::Post => node.http(("POST", "/v1/tasks"), &[], &json).await?.body,
             Self::Put => {
@@ -66,9 +51,7 @@ impl FrontEnd {
                 let top = binaries::repository();
                 let mut python = tokio::process::Command::new(top.join(".tools/python/bin/python"));
                 cluster.keys.set_credentials(&mut python);
-                python
-                    .args(["-c", PYTHON, &node.client])
-                    .current_dir(top.join("clients/python"));
+                python.args(["-c", PYTHON, &node.client]).current_dir(top.join("clients/python"));
                 cli::run(python, Some(json.as_bytes())).await?.expect_success()?
             }
         })
@@ -79,10 +62,8 @@ impl FrontEnd {
 async fn save_in_editor(cluster: &Cluster, path: &str, document: &str) -> Result<String> {
     let node = &cluster.nodes[0];
     let page = node.http(("GET", path), &[], "").await?.body;
-    let mut form = format!(
-        "do=save&document={}",
-        document.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>()
-    );
+    let mut form =
+        format!("do=save&document={}", document.bytes().map(|byte| format!("%{byte:02X}")).collect::<String>());
     for name in ["key", "proof", "generation"] {
         form += &format!("&{name}={}", field(&page, name)?);
     }
@@ -91,51 +72,37 @@ async fn save_in_editor(cluster: &Cluster, path: &str, document: &str) -> Result
 
 #[test]
 fn every_client_interface_gives_the_same_answer_to_a_task_document() {
-    scenario(
-        Plan::nodes(1).with_arg("--slots=0"),
-        2 * SCENARIO_TIMEOUT,
-        async |cluster| {
-            for line in [
-                "calendar set holidays --day 2037-12-25",
-                "namespace set default --users nobody",
-                "enqueue --name a --every 1h --sample ok",
-                "enqueue --name b --every 1h --sample ok",
-            ] {
-                cluster
-                    .cli(&line.split(' ').collect::<Vec<_>>())
-                    .await?
-                    .expect_success()?;
-            }
-            cluster
-                .cli_with_input(&["secret", "set", "api"], Some(b"value"))
-                .await?
-                .expect_success()?;
-            let node = &cluster.nodes[0];
-            for (number, line) in CASES.lines().enumerate() {
-                let mut case: Value = serde_json::from_str(line)?;
-                let mut first = None;
-                for front_end in FrontEnd::ALL {
-                    let name = format!("{front_end:?}-{number}");
-                    case["document"]["name"] = json!(name);
-                    let answer = front_end.submit(cluster, &case["document"]).await?;
-                    let stored = node.http(("GET", &format!("/v1/tasks/{name}")), &[], "").await?;
-                    if let Some(refusal) = case["refused"].as_str() {
-                        ensure!(
-                            stored.status == 404 && answer.contains(refusal),
-                            "{name}: {line}\n{answer}"
-                        );
-                        continue;
-                    }
-                    let mut stored =
-                        stored.json().with_context(|| format!("{name}: {line}\n{answer}"))?["document"].take();
-                    stored["name"].take();
-                    let first = first.get_or_insert_with(|| stored.clone());
-                    ensure!(stored == *first, "{name}: {line}\n{stored}\n{first}");
+    scenario(Plan::nodes(1).with_arg("--slots=0"), 2 * SCENARIO_TIMEOUT, async |cluster| {
+        for line in [
+            "calendar set holidays --day 2037-12-25",
+            "namespace set default --users nobody",
+            "enqueue --name a --every 1h --sample ok",
+            "enqueue --name b --every 1h --sample ok",
+        ] {
+            cluster.cli(&line.split(' ').collect::<Vec<_>>()).await?.expect_success()?;
+        }
+        cluster.cli_with_input(&["secret", "set", "api"], Some(b"value")).await?.expect_success()?;
+        let node = &cluster.nodes[0];
+        for (number, line) in CASES.lines().enumerate() {
+            let mut case: Value = serde_json::from_str(line)?;
+            let mut first = None;
+            for front_end in FrontEnd::ALL {
+                let name = format!("{front_end:?}-{number}");
+                case["document"]["name"] = json!(name);
+                let answer = front_end.submit(cluster, &case["document"]).await?;
+                let stored = node.http(("GET", &format!("/v1/tasks/{name}")), &[], "").await?;
+                if let Some(refusal) = case["refused"].as_str() {
+                    ensure!(stored.status == 404 && answer.contains(refusal), "{name}: {line}\n{answer}");
+                    continue;
                 }
+                let mut stored = stored.json().with_context(|| format!("{name}: {line}\n{answer}"))?["document"].take();
+                stored["name"].take();
+                let first = first.get_or_insert_with(|| stored.clone());
+                ensure!(stored == *first, "{name}: {line}\n{stored}\n{first}");
             }
-            Ok(())
-        },
-    );
+        }
+        Ok(())
+    });
 }
 
 #[test]
@@ -166,22 +133,15 @@ fn task_that_ended_with_its_parent_is_created_anew_by_every_front_end() {
 
 #[test]
 fn every_front_end_reports_a_cluster_without_workers() {
-    scenario(
-        Plan::nodes(1).with_arg("--slots=0"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            let node = &cluster.nodes[0];
-            for answer in [
-                cluster.cli(&["status"]).await?.expect_success()?,
-                node.http(("GET", "/v1/status"), &[], "").await?.body,
-                node.http(("GET", "/ui/now"), &[], "").await?.body,
-            ] {
-                ensure!(
-                    answer.contains("No worker is connected") && !answer.contains("healthy"),
-                    "{answer}"
-                );
-            }
-            Ok(())
-        },
-    );
+    scenario(Plan::nodes(1).with_arg("--slots=0"), SCENARIO_TIMEOUT, async |cluster| {
+        let node = &cluster.nodes[0];
+        for answer in [
+            cluster.cli(&["status"]).await?.expect_success()?,
+            node.http(("GET", "/v1/status"), &[], "").await?.body,
+            node.http(("GET", "/ui/now"), &[], "").await?.body,
+        ] {
+            ensure!(answer.contains("No worker is connected") && !answer.contains("healthy"), "{answer}");
+        }
+        Ok(())
+    });
 }

@@ -21,10 +21,7 @@ async fn wait_for_kept_runs(cluster: &Cluster, task: &str, count: usize) -> Resu
     eventually("retention has deleted the other runs", EVENT_TIMEOUT, async || {
         let runs = cluster.json(&["runs", task]).await?;
         let has_ended = |run: &Value| run["state"] == "FINISHED" || run["state"] == "FAILED";
-        ensure!(
-            rows(&runs)?.len() == count && rows(&runs)?.iter().all(has_ended),
-            "{runs}"
-        );
+        ensure!(rows(&runs)?.len() == count && rows(&runs)?.iter().all(has_ended), "{runs}");
         Ok(())
     })
     .await
@@ -40,10 +37,7 @@ fn retention_keeps_the_last_run_and_a_named_task_that_has_run() {
         let file = file.display().to_string();
         cluster.cli_ok(&["enqueue", "-f", &file, "--wait"]).await?;
         // It has ended last, so retention has passed the others when it is gone.
-        let last = cluster
-            .enqueue(&["--keep-for", "1s", "--sample", "ok"])
-            .await?
-            .to_string();
+        let last = cluster.enqueue(&["--keep-for", "1s", "--sample", "ok"]).await?.to_string();
         eventually("the unnamed task is deleted", EVENT_TIMEOUT, async || {
             ensure!(cluster.cli(&["get", &last]).await?.code != 0);
             Ok(())
@@ -80,9 +74,7 @@ fn backfill_leaves_out_finished_occurrences_whose_runs_are_deleted() {
         let older = cluster.json(&["ledger", "a", "--before", "2020-06-01T00:00Z"]).await?;
         ensure!(rows(&older)?.len() == 1 && older[0]["count"] == 1, "{older}");
 
-        let planned = cluster
-            .json(&backfill("2023-06-01T00:00Z", &["a", "--dry-run"]))
-            .await?;
+        let planned = cluster.json(&backfill("2023-06-01T00:00Z", &["a", "--dry-run"])).await?;
         ensure!(rows(&planned)?.len() == 1 && planned[0]["run"].is_null(), "{planned}");
         let made = cluster.cli(&backfill("2023-06-01T00:00Z", &["a"])).await?;
         ensure!(made.stdout.lines().count() == 1, "{}", made.stdout);
@@ -97,19 +89,10 @@ fn backfill_leaves_out_finished_occurrences_whose_runs_are_deleted() {
 fn backfill_of_several_tasks_checks_all_first_and_can_be_cancelled() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for name in ["a", "b"] {
-            enqueue_yearly(
-                cluster,
-                name,
-                &["--overlap", "allow", "--require", "gpu=yes", "--sample", "ok"],
-            )
-            .await?;
+            enqueue_yearly(cluster, name, &["--overlap", "allow", "--require", "gpu=yes", "--sample", "ok"]).await?;
         }
         let refused = cluster.cli(&backfill("2021-06-01T00:00Z", &["a", "typo"])).await?;
-        ensure!(
-            refused.code != 0 && refused.stderr.contains("typo"),
-            "{}",
-            refused.stderr
-        );
+        ensure!(refused.code != 0 && refused.stderr.contains("typo"), "{}", refused.stderr);
         let made = cluster.json(&backfill("2021-06-01T00:00Z", &["a", "b"])).await?;
         ensure!(rows(&made)?.len() == 4, "{made}");
         cluster.cli_ok(&["run", "a"]).await?;

@@ -30,11 +30,7 @@ fn http_responses_match_cli_json_output() {
             ("/v1/tasks?label=team=a", &["list", "--label", "team=a"], Some("tasks")),
             ("/v1/tasks/report/runs", &["runs", "report"], Some("runs")),
             ("/v1/tasks/report/ledger", &["ledger", "report"], Some("occurrences")),
-            (
-                "/v1/tasks/report/revisions",
-                &["revisions", "report"],
-                Some("revisions"),
-            ),
+            ("/v1/tasks/report/revisions", &["revisions", "report"], Some("revisions")),
             ("/v1/tasks/report/explain", &["explain", "report"], Some("lines")),
             (&format!("/v1/runs/{run}"), &["get", &run], None),
             ("/v1/spool", &["show", "spool"], Some("operations")),
@@ -67,71 +63,15 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
             ("POST", "/v1/tasks", "", "[]", 422, "body", "holds no task"),
             ("POST", "/v1/tasks", "", "[{}, {}]", 422, "body", "/v1/batch"),
             ("POST", "/v1/tasks", "", "7", 422, "body", "a task"),
-            (
-                "POST",
-                "/v1/tasks",
-                "",
-                r#"{"action":{"sampel":"ok"}}"#,
-                422,
-                "action",
-                "did you mean `sample`",
-            ),
-            (
-                "POST",
-                "/v1/tasks",
-                "",
-                r#"{"policy":{"tries":"x"}}"#,
-                422,
-                "policy.tries",
-                "a number",
-            ),
-            (
-                "POST",
-                "/v1/batch",
-                "",
-                r#"[{"action":{"sample":"ok"}},{"name":"x"}]"#,
-                422,
-                "[1].action",
-                "missing",
-            ),
+            ("POST", "/v1/tasks", "", r#"{"action":{"sampel":"ok"}}"#, 422, "action", "did you mean `sample`"),
+            ("POST", "/v1/tasks", "", r#"{"policy":{"tries":"x"}}"#, 422, "policy.tries", "a number"),
+            ("POST", "/v1/batch", "", r#"[{"action":{"sample":"ok"}},{"name":"x"}]"#, 422, "[1].action", "missing"),
             ("POST", "/v1/tasks", "", relative, 422, "action.dir", "absolute"),
-            (
-                "POST",
-                "/v1/tasks",
-                "content-type: text/plain",
-                "{}",
-                415,
-                "Content-Type",
-                "application/json",
-            ),
+            ("POST", "/v1/tasks", "content-type: text/plain", "{}", 415, "Content-Type", "application/json"),
             ("POST", "/v1/tasks?nmae=x", "", "{}", 400, "nmae", "unknown parameter"),
-            (
-                "POST",
-                "/v1/tasks",
-                "idempotency-key: ",
-                "{}",
-                422,
-                "Idempotency-Key",
-                "1 to 200",
-            ),
-            (
-                "PUT",
-                "/v1/tasks/a",
-                "",
-                r#"{"name":"b","action":{"sample":"ok"}}"#,
-                422,
-                "name",
-                "PATCH",
-            ),
-            (
-                "PUT",
-                "/v1/tasks/7",
-                "",
-                r#"{"action":{"sample":"ok"}}"#,
-                404,
-                "",
-                "task 7",
-            ),
+            ("POST", "/v1/tasks", "idempotency-key: ", "{}", 422, "Idempotency-Key", "1 to 200"),
+            ("PUT", "/v1/tasks/a", "", r#"{"name":"b","action":{"sample":"ok"}}"#, 422, "name", "PATCH"),
+            ("PUT", "/v1/tasks/7", "", r#"{"action":{"sample":"ok"}}"#, 404, "", "task 7"),
             ("PATCH", "/v1/tasks/a", "", "[]", 422, "body", "JSON object"),
             ("DELETE", "/v1/tasks", "", "", 405, "", "expected GET, POST"),
             ("GET", "/v1/runs/retry", "", "", 405, "", "expected POST"),
@@ -143,53 +83,23 @@ fn bad_input_gets_a_problem_document_and_changes_nothing() {
             ("GET", "/v1/tasks/%FF", "", "", 400, "path", "UTF-8"),
             ("GET", "/v1/runs/7", "", "", 422, "run", "TASK:NUMBER"),
             ("POST", "/v1/runs/7:1/resolve", "", "", 422, "as", "is missing"),
-            (
-                "POST",
-                "/v1/nodes/1/replace",
-                "",
-                r#"{"new":"x"}"#,
-                422,
-                "new",
-                "not a number",
-            ),
+            ("POST", "/v1/nodes/1/replace", "", r#"{"new":"x"}"#, 422, "new", "not a number"),
             ("PUT", "/v1/calendars/a", "if-match: *", "", 422, "If-Match", "the ETag"),
             ("GET", "/v1/runs/7:1", "", "", 404, "", "run 7:1"),
-            (
-                "POST",
-                "/v1/tasks/a/pause",
-                "",
-                r#"{"not":"x"}"#,
-                400,
-                "not",
-                "did you mean",
-            ),
+            ("POST", "/v1/tasks/a/pause", "", r#"{"not":"x"}"#, 400, "not", "did you mean"),
             ("POST", "/v1/tasks/a/pause", "", r#"{"note":7}"#, 422, "note", "a text"),
-            (
-                "POST",
-                "/v1/tasks/a/resume",
-                "if-match: \"1\"",
-                "",
-                400,
-                "If-Match",
-                "compares no generations",
-            ),
+            ("POST", "/v1/tasks/a/resume", "if-match: \"1\"", "", 400, "If-Match", "compares no generations"),
         ] {
             let headers: Vec<&str> = Some(headers).filter(|header| !header.is_empty()).into_iter().collect();
             let response = node.http((method, path), &headers, body).await?;
             let what = format!("{method} {path} {body:.80}: {} {}", response.status, response.body);
             ensure!(response.status == status, "{what}");
-            ensure!(
-                response.header("content-type") == Some("application/problem+json"),
-                "{what}"
-            );
+            ensure!(response.header("content-type") == Some("application/problem+json"), "{what}");
             ensure!(status != 405 || response.header("allow").is_some(), "{what}");
             let problem: Value = serde_json::from_str(&response.body).with_context(|| what.clone())?;
             ensure!(problem["status"] == status && problem["code"].is_string(), "{what}");
             ensure!(problem["field"].as_str().unwrap_or_default() == field, "{what}");
-            ensure!(
-                problem["detail"].as_str().is_some_and(|detail| detail.contains(part)),
-                "{what}"
-            );
+            ensure!(problem["detail"].as_str().is_some_and(|detail| detail.contains(part)), "{what}");
         }
         // The answer comes before the body.
         let admin = cluster.keys.admin();
@@ -248,12 +158,7 @@ fn each_route_needs_a_token() {
             for method in methods.as_object().into_iter().flat_map(|methods| methods.keys()) {
                 let (method, path) = (method.to_uppercase(), format!("/v1{path}"));
                 let response = http::call(&node.client, None, cluster, (&method, &path), &[], "{}").await?;
-                ensure!(
-                    response.status == 401,
-                    "{method} {path}: {} {}",
-                    response.status,
-                    response.body
-                );
+                ensure!(response.status == 401, "{method} {path}: {} {}", response.status, response.body);
             }
         }
         Ok(())
@@ -266,23 +171,15 @@ fn repeated_request_is_executed_once() {
         let node = &cluster.nodes[0];
         let task = json!({ "schedule": { "in": "1h" }, "action": { "sample": "ok" } }).to_string();
         let first = node.http(("POST", "/v1/tasks"), &["idempotency-key: a"], &task).await?;
-        ensure!(
-            first.status == 201 && first.header("idempotency-key") == Some("a"),
-            "{first:?}"
-        );
+        ensure!(first.status == 201 && first.header("idempotency-key") == Some("a"), "{first:?}");
         let again = node.http(("POST", "/v1/tasks"), &["idempotency-key: a"], &task).await?;
         ensure!(again.body == first.body, "{again:?}");
         let other = task.replace("1h", "2h");
-        let refused = node
-            .http(("POST", "/v1/tasks"), &["idempotency-key: a"], &other)
-            .await?;
+        let refused = node.http(("POST", "/v1/tasks"), &["idempotency-key: a"], &other).await?;
         ensure!(refused.status == 422, "{refused:?}");
         // The node makes a key for a request without one.
         let first = node.http(("POST", "/v1/tasks"), &[], &task).await?;
-        let key = format!(
-            "idempotency-key: {}",
-            first.header("idempotency-key").context("no key")?
-        );
+        let key = format!("idempotency-key: {}", first.header("idempotency-key").context("no key")?);
         let again = node.http(("POST", "/v1/tasks"), &[&key], &task).await?;
         ensure!(again.body == first.body, "{again:?}");
         let list = format!("[{task}, {task}]");
@@ -305,10 +202,7 @@ fn conditional_updates_check_the_task_generation() {
         };
         let created = put(&["if-none-match: *"], "5m").await?;
         let tag = created.header("etag").context("no ETag")?.to_owned();
-        ensure!(
-            created.status == 201 && created.json()?["result"] == "created",
-            "{created:?}"
-        );
+        ensure!(created.status == 201 && created.json()?["result"] == "created", "{created:?}");
         ensure!(put(&["if-none-match: *"], "6m").await?.status == 412);
         ensure!(put(&[], "5m").await?.json()?["result"] == "unchanged");
         let updated = put(&[&format!("if-match: {tag}")], "6m").await?;
@@ -355,27 +249,16 @@ fn repeated_update_returns_first_response_despite_stale_precondition() {
         node.http(("PATCH", path), &[], &tries(5)).await?.json()?;
         let headers = ["idempotency-key: b", "if-match: \"1\""];
         let late = node.http(("PUT", path), &headers, &every("400d")).await?;
-        ensure!(
-            late.json()?["result"] == "updated" && late.header("etag") == Some("\"2\""),
-            "{late:?}"
-        );
+        ensure!(late.json()?["result"] == "updated" && late.header("etag") == Some("\"2\""), "{late:?}");
         let task = node.http(("GET", path), &[], "").await?.json()?;
-        ensure!(
-            task["document"]["policy"]["tries"] == 5 && task["generation"] == 4,
-            "{task}"
-        );
+        ensure!(task["document"]["policy"]["tries"] == 5 && task["generation"] == 4, "{task}");
         // A request that has found the task as it wants it is remembered, too.
         let wanted = json!({
             "schedule": { "every": "400d" }, "action": { "sample": "ok" }, "policy": { "tries": 5 },
         });
         for tries_by_now in [5, 6] {
-            let put = node
-                .http(("PUT", path), &["idempotency-key: e"], &wanted.to_string())
-                .await?;
-            ensure!(
-                put.json()?["result"] == "unchanged" && put.header("etag") == Some("\"4\""),
-                "{put:?}"
-            );
+            let put = node.http(("PUT", path), &["idempotency-key: e"], &wanted.to_string()).await?;
+            ensure!(put.json()?["result"] == "unchanged" && put.header("etag") == Some("\"4\""), "{put:?}");
             let task = node.http(("GET", path), &[], "").await?.json()?;
             ensure!(task["document"]["policy"]["tries"] == tries_by_now, "{task}");
             node.http(("PATCH", path), &[], &tries(6)).await?.json()?;
@@ -399,9 +282,7 @@ fn lists_are_read_page_by_page() {
         let results = node.http(("POST", "/v1/batch"), &[], &list.to_string()).await?.json()?;
         ensure!(results["results"].as_array().map(Vec::len) == Some(7), "{results}");
         for number in 0..7 {
-            node.http(("GET", &format!("/v1/tasks/t{number}?wait=30s")), &[], "")
-                .await?
-                .json()?;
+            node.http(("GET", &format!("/v1/tasks/t{number}?wait=30s")), &[], "").await?.json()?;
         }
         let (mut path, mut names) = ("/v1/tasks?limit=3&failing".to_owned(), Vec::new());
         loop {
@@ -411,9 +292,7 @@ fn lists_are_read_page_by_page() {
                 names.push(text(task, "name")?.to_owned());
             }
             let Some(link) = page.header("link") else { break };
-            let next = link
-                .strip_prefix('<')
-                .and_then(|link| link.split_once(">; rel=\"next\""));
+            let next = link.strip_prefix('<').and_then(|link| link.split_once(">; rel=\"next\""));
             path = format!("/v1/tasks{}", next.context("no link")?.0);
         }
         // The list begins with the task that has failed last.
@@ -443,14 +322,8 @@ fn response_without_quorum_has_retry_after_and_idempotency_key() {
         let node = &cluster.nodes[2];
         let task = json!({ "action": { "sample": "ok" } }).to_string();
         let refused = node.http(("POST", "/v1/tasks"), &[], &task).await?;
-        ensure!(
-            refused.status == 503 && refused.header("retry-after").is_some(),
-            "{refused:?}"
-        );
-        let key = format!(
-            "idempotency-key: {}",
-            refused.header("idempotency-key").context("no key")?
-        );
+        ensure!(refused.status == 503 && refused.header("retry-after").is_some(), "{refused:?}");
+        let key = format!("idempotency-key: {}", refused.header("idempotency-key").context("no key")?);
         let status = node.http(("GET", "/v1/status"), &[], "").await?.json()?;
         ensure!(status["confirmed"] == false, "{status}");
         repeat_until_done(cluster, &task, &key).await
@@ -479,10 +352,7 @@ fn parent_parameter_lists_the_children_of_a_run_in_pages() {
         let node = &cluster.nodes[0];
         let get = async |path: &str| node.http(("GET", path), &[], "").await?.json();
         let all = get("/v1/runs").await?;
-        ensure!(
-            all["runs"].as_array().map(Vec::len) == Some(1),
-            "only the parent: {all}"
-        );
+        ensure!(all["runs"].as_array().map(Vec::len) == Some(1), "only the parent: {all}");
         ensure!(all["runs"][0]["children"]["finished"] == 3, "{all}");
 
         let path = format!("/v1/runs?parent={parent}&limit=2");

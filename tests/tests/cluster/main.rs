@@ -43,16 +43,12 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns the entries of a JSON list.
 fn rows(document: &Value) -> Result<&Vec<Value>> {
-    document
-        .as_array()
-        .with_context(|| format!("expected a list: {document}"))
+    document.as_array().with_context(|| format!("expected a list: {document}"))
 }
 
 /// Returns a string field of a JSON document.
 fn text<'a>(document: &'a Value, key: &str) -> Result<&'a str> {
-    document[key]
-        .as_str()
-        .with_context(|| format!("no text {key:?} in {document}"))
+    document[key].as_str().with_context(|| format!("no text {key:?} in {document}"))
 }
 
 /// Waits until the output of `explain` contains a text.

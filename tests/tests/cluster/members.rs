@@ -18,37 +18,21 @@ fn dead_node_is_replaced() {
         cluster.kill9(dead).await?;
         cluster.leader().await?;
         let known = cluster.json(&["cluster", "nodes"]).await?;
-        let named = rows(&known)?
-            .iter()
-            .any(|node| node["id"] == *dead_id.to_string() && node["name"] == *dead_name);
+        let named = rows(&known)?.iter().any(|node| node["id"] == *dead_id.to_string() && node["name"] == *dead_name);
         ensure!(named, "the new leader knows the name of the dead one: {known}");
 
         let new = cluster.add(&[])?;
         cluster.start(new)?;
-        let new_id = eventually("the new node is a member", Duration::from_secs(30), async || {
-            id(cluster, new).await
-        })
-        .await?;
-        ensure!(
-            role(cluster, new_id).await? == Some(Learner),
-            "a newcomer does not vote"
-        );
-        let swapped = cluster
-            .cli(&["cluster", "replace", &new_id.to_string(), &dead_name])
-            .await?;
-        ensure!(
-            swapped.stderr.contains("name the node that leaves first"),
-            "{swapped:?}"
-        );
-        cluster
-            .json(&["cluster", "replace", &dead_name, &new_id.to_string()])
-            .await?;
+        let new_id =
+            eventually("the new node is a member", Duration::from_secs(30), async || id(cluster, new).await).await?;
+        ensure!(role(cluster, new_id).await? == Some(Learner), "a newcomer does not vote");
+        let swapped = cluster.cli(&["cluster", "replace", &new_id.to_string(), &dead_name]).await?;
+        ensure!(swapped.stderr.contains("name the node that leaves first"), "{swapped:?}");
+        cluster.json(&["cluster", "replace", &dead_name, &new_id.to_string()]).await?;
         ensure!(role(cluster, new_id).await? == Some(Follower), "the new node votes");
         ensure!(role(cluster, dead_id).await?.is_none(), "the dead node is gone");
         // Repeating the command, as after a lost answer, changes nothing.
-        cluster
-            .json(&["cluster", "replace", &dead_id.to_string(), &new_id.to_string()])
-            .await?;
+        cluster.json(&["cluster", "replace", &dead_id.to_string(), &new_id.to_string()]).await?;
 
         // With three voters again, any one of them can fail.
         let follower = cluster.follower().await?;
@@ -67,16 +51,13 @@ fn changes_do_not_rely_on_a_node_without_a_quorum() {
         let nowhere = cluster.nodes[absent].peer.clone();
         cluster.nodes[stray].set_arguments(vec!["--join".to_owned(), nowhere]);
         cluster.start(stray)?;
-        let status = eventually("the node answers", Duration::from_secs(30), async || {
-            cluster.nodes[stray].status().await
-        })
-        .await?;
+        let status =
+            eventually("the node answers", Duration::from_secs(30), async || cluster.nodes[stray].status().await)
+                .await?;
         ensure!(!status.confirmed, "{status:?}");
 
         let name = &cluster.nodes[leader].name;
-        let alone = cluster
-            .cli_at(stray, &["cluster", "demote", name, "--deadline=5s"])
-            .await?;
+        let alone = cluster.cli_at(stray, &["cluster", "demote", name, "--deadline=5s"]).await?;
         alone.expect_failure(3, &["no quorum confirmed"])?;
         // It asks only at a terminal.
         let mut clear_spool = cluster.command_at(stray, &["clear-spool", "--deadline=5s"])?;
@@ -99,10 +80,7 @@ fn a_running_leader_is_replaced_and_exits() {
         let [leaves, votes] = [old, new].map(|node| cluster.nodes[node].name.clone());
         let nodes = cluster.json(&["cluster", "replace", &leaves, &votes]).await?;
         let roles: Vec<_> = rows(&nodes)?.iter().map(|node| &node["role"]).collect();
-        ensure!(
-            roles.len() == 3 && roles.iter().all(|role| *role != "LEARNER"),
-            "{nodes}"
-        );
+        ensure!(roles.len() == 3 && roles.iter().all(|role| *role != "LEARNER"), "{nodes}");
         let status = cluster.wait_for_exit(old, Duration::from_secs(30)).await?;
         ensure!(status.code() == Some(78), "{status}");
         Ok(())
@@ -116,10 +94,7 @@ fn new_node_can_be_promoted_by_name_right_after_start() {
         let name = cluster.nodes[new].name.clone();
         cluster.start(new)?;
         cluster.json(&["cluster", "promote", &name]).await?;
-        ensure!(
-            role(cluster, id(cluster, new).await?).await? == Some(Follower),
-            "the new node votes"
-        );
+        ensure!(role(cluster, id(cluster, new).await?).await? == Some(Follower), "the new node votes");
         Ok(())
     });
 }
@@ -142,17 +117,12 @@ fn removed_member_exits_with_advice() {
             ensure!(log.matches(advice).count() == start, "start {start}: {log}");
         }
         let check = cluster.cli(&["check"]).await?.stdout;
-        let said = format!(
-            "node {gone_id} at {} was removed from the cluster",
-            cluster.nodes[gone].peer
-        );
+        let said = format!("node {gone_id} at {} was removed from the cluster", cluster.nodes[gone].peer);
         ensure!(check.contains(&said), "{check}");
         let workers = cluster.json(&["workers"]).await?;
         let name = cluster.nodes[gone].name.clone();
         ensure!(
-            rows(&workers)?
-                .iter()
-                .all(|worker| worker["name"] != *name || worker["state"] != "CONNECTED"),
+            rows(&workers)?.iter().all(|worker| worker["name"] != *name || worker["state"] != "CONNECTED"),
             "{workers}"
         );
 
@@ -202,10 +172,7 @@ fn leadership_is_transferred_and_the_leader_can_be_removed() {
         ensure!(cluster.leader().await? != second, "a node that does not vote leads");
         ensure!(role(cluster, leaves.parse()?).await? == Some(Learner), "demoted");
         cluster.json(&["cluster", "promote", &leaves]).await?;
-        ensure!(
-            role(cluster, leaves.parse()?).await? == Some(Follower),
-            "promoted again"
-        );
+        ensure!(role(cluster, leaves.parse()?).await? == Some(Follower), "promoted again");
 
         let leader = cluster.leader().await?;
         let leaves = id(cluster, leader).await?.to_string();
@@ -226,16 +193,12 @@ fn membership_change_that_loses_the_quorum_is_rejected() {
         let up = cluster.follower().await?;
         let up = id(cluster, up).await?.to_string();
         // Two voters would remain, and one of them is down.
-        eventually(
-            "the leader knows that it is down",
-            Duration::from_secs(10),
-            async || {
-                let nodes = cluster.json(&["cluster", "nodes"]).await?;
-                let reachable = rows(&nodes)?.iter().filter(|node| node["reachable"] == true).count();
-                ensure!(reachable == 2, "{nodes}");
-                Ok(())
-            },
-        )
+        eventually("the leader knows that it is down", Duration::from_secs(10), async || {
+            let nodes = cluster.json(&["cluster", "nodes"]).await?;
+            let reachable = rows(&nodes)?.iter().filter(|node| node["reachable"] == true).count();
+            ensure!(reachable == 2, "{nodes}");
+            Ok(())
+        })
         .await?;
         for verb in ["demote", "remove"] {
             let ran = cluster.cli(&["cluster", verb, &up]).await?;
@@ -245,16 +208,10 @@ fn membership_change_that_loses_the_quorum_is_rejected() {
         let ran = cluster.cli(&["cluster", "promote", "4711"]).await?;
         ensure!(ran.code == 4 && ran.stderr.contains("node 4711"), "{ran:?}");
         let ran = cluster.cli(&["cluster", "promote", "n9", "--deadline", "5s"]).await?;
-        ensure!(
-            ran.code == 2 && ran.stderr.contains("no member is called \"n9\"; members: "),
-            "{ran:?}"
-        );
+        ensure!(ran.code == 2 && ran.stderr.contains("no member is called \"n9\"; members: "), "{ran:?}");
         // There is nothing to upgrade, so it does not matter that a node is down.
         let ran = cluster.cli(&upgrade).await?;
-        ensure!(
-            ran.code == 0 && ran.stdout.starts_with("already at feature level"),
-            "{ran:?}"
-        );
+        ensure!(ran.code == 0 && ran.stdout.starts_with("already at feature level"), "{ran:?}");
         // Promoting a voter changes nothing. Nodes can be given by name.
         let name = format!("n{}", cluster.leader().await? + 1);
         cluster.json(&["cluster", "promote", &name]).await?;

@@ -14,9 +14,7 @@ const REFUSED_BY_PEERS_METRIC: &str = "sched_refused_by_peers_total";
 fn node_with_folder_of_another_cluster_is_rejected() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let former = cluster.nodes[0].status().await?.cluster;
-        cluster
-            .enqueue(&["--name", "of-the-former", "--in", "1h", "--sample", "ok"])
-            .await?;
+        cluster.enqueue(&["--name", "of-the-former", "--in", "1h", "--sample", "ok"]).await?;
         for index in 0..3 {
             cluster.sigterm(index).await?;
             std::fs::rename(&cluster.nodes[index].data, former_folder(cluster, index))?;
@@ -36,22 +34,14 @@ fn node_with_folder_of_another_cluster_is_rejected() {
         check_node_reports_refusal(cluster, stray, seen).await?;
         // The leader finds another node at the address of its member, reports that, and continues.
         eventually("the leader reports it", EVENT_TIMEOUT, async || {
-            ensure!(
-                log_has_advice(&cluster.nodes[leader].log()?),
-                "the log of the leader does not"
-            );
+            ensure!(log_has_advice(&cluster.nodes[leader].log()?), "the log of the leader does not");
             let check = cluster.cli_at(leader, &["check"]).await?;
-            ensure!(
-                check.code == 1 && check.stdout.contains("refuses this node's messages"),
-                "{check}"
-            );
+            ensure!(check.code == 1 && check.stdout.contains("refuses this node's messages"), "{check}");
             ensure!(cluster.nodes[leader].metric(REFUSED_BY_PEERS_METRIC).await? > 0.0);
             Ok(())
         })
         .await?;
-        cluster
-            .cli_ok_at(leader, &["enqueue", "--sample", "ok", "--wait"])
-            .await?;
+        cluster.cli_ok_at(leader, &["enqueue", "--sample", "ok", "--wait"]).await?;
         let tasks = cluster.json(&["list", "--limit", "0"]).await?;
         ensure!(crate::rows(&tasks)?.len() == 1, "tasks of another cluster: {tasks}");
         ensure!(cluster.nodes[leader].status().await?.cluster == before.cluster);
@@ -91,18 +81,12 @@ async fn check_node_reports_refusal(cluster: &mut Cluster, stray: usize, seen: u
         ensure!(log_has_advice(said), "no advice in: {said}");
         let (status, body) = http::get(&node.client, "/readyz").await?;
         ensure!(status == 503 && body.contains("refuses this node"), "{status} {body}");
-        ensure!(
-            node.metric(REFUSED_BY_PEERS_METRIC).await? > 0.0,
-            "it does not count them"
-        );
+        ensure!(node.metric(REFUSED_BY_PEERS_METRIC).await? > 0.0, "it does not count them");
         Ok(())
     })
     .await?;
     let check = cluster.cli_at(stray, &["check"]).await?;
-    ensure!(
-        check.code == 1 && check.stdout.contains("refuses this node's messages"),
-        "{check}"
-    );
+    ensure!(check.code == 1 && check.stdout.contains("refuses this node's messages"), "{check}");
     Ok(())
 }
 
@@ -110,10 +94,7 @@ async fn check_node_reports_refusal(cluster: &mut Cluster, stray: usize, seen: u
 fn worker_with_folder_of_another_cluster_exits_with_advice() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut other = Cluster::new(Plan::nodes(1)).await?;
-        let (here, there) = (
-            cluster.nodes[0].status().await?.cluster,
-            other.nodes[0].status().await?.cluster,
-        );
+        let (here, there) = (cluster.nodes[0].status().await?.cluster, other.nodes[0].status().await?.cluster);
         let mut worker = Worker::new(cluster, "a1", &[]);
         worker.start(cluster)?;
         wait_for_connected_worker(cluster).await?;
@@ -131,10 +112,7 @@ fn worker_with_folder_of_another_cluster_exits_with_advice() {
         }
         ensure!(!log.contains("panicked"), "{log}");
         let workers = other.json(&["workers"]).await?;
-        ensure!(
-            crate::rows(&workers)?.iter().all(|worker| worker["name"] != "a1"),
-            "{workers}"
-        );
+        ensure!(crate::rows(&workers)?.iter().all(|worker| worker["name"] != "a1"), "{workers}");
         // The folder is unchanged.
         worker.start(cluster)?;
         wait_for_connected_worker(cluster).await
@@ -144,9 +122,8 @@ fn worker_with_folder_of_another_cluster_exits_with_advice() {
 async fn wait_for_connected_worker(cluster: &Cluster) -> Result<()> {
     eventually("the worker is connected", EVENT_TIMEOUT, async || {
         let workers = cluster.json(&["workers"]).await?;
-        let found = crate::rows(&workers)?
-            .iter()
-            .any(|worker| worker["name"] == "a1" && worker["state"] == "CONNECTED");
+        let found =
+            crate::rows(&workers)?.iter().any(|worker| worker["name"] == "a1" && worker["state"] == "CONNECTED");
         ensure!(found, "{workers}");
         Ok(())
     })

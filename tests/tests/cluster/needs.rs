@@ -23,23 +23,16 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
         ensure!(renamed.stderr.contains("under the new name: report"), "{renamed}");
         let exported = cluster.cli_ok(&["export", "report", "goods"]).await?;
         let position = |name: &str| exported.find(&format!("name: {name:?}")).context(exported.clone());
-        ensure!(
-            !exported.contains("stock") && position("goods")? < position("report")?,
-            "{exported}"
-        );
+        ensure!(!exported.contains("stock") && position("goods")? < position("report")?, "{exported}");
 
         let range = ["--from", "2025-01-01T00:00:00Z", "--to", "2025-01-02T00:00:00Z"];
         cluster.cli_ok(&[&["backfill", "report"], &range[..]].concat()).await?;
         wait_for_explanation(cluster, "report", "To repair that: schedcli ").await?;
         let said = cluster.cli_ok(&["explain", "report"]).await?;
-        let repair = said
-            .lines()
-            .find_map(|line| line.strip_prefix("To repair that: schedcli "));
+        let repair = said.lines().find_map(|line| line.strip_prefix("To repair that: schedcli "));
         let repair: Vec<&str> = repair.context("no repair")?.split(' ').collect();
         cluster.cli_ok(&repair).await?;
-        let run = cluster
-            .wait_for_run("report", EVENT_TIMEOUT, |run| run["state"] == "FINISHED")
-            .await?;
+        let run = cluster.wait_for_run("report", EVENT_TIMEOUT, |run| run["state"] == "FINISHED").await?;
         let needed = cluster.json(&["runs", "goods"]).await?;
         ensure!(run["needs"][0] == text(&needed[0], "run")?, "{run} {needed}");
 
@@ -48,9 +41,7 @@ fn chain_from_a_file_survives_a_rename_and_is_repaired_as_explained() {
         let again = ["backfill", "report", "goods", &id, "--repeat"];
         let made = cluster.json(&[&again[..], &range[..]].concat()).await?;
         ensure!(rows(&made)?.len() == 2, "{made}");
-        let run = cluster
-            .wait_for_state(text(&made[1], "run")?, "FINISHED", EVENT_TIMEOUT)
-            .await?;
+        let run = cluster.wait_for_state(text(&made[1], "run")?, "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(run["needs"][0] == made[0]["run"], "{run} {made}");
         Ok(())
     });
@@ -78,9 +69,7 @@ fn diamond_pairs_runs_of_one_time_despite_failures_and_killed_leaders() {
             flags.extend(["--tries", "3", "--retry-delay", "50ms", "--overlap", "allow"]);
             flags.extend(["--finish-within", "30s"]);
             flags.extend(["--needs", needs].into_iter().filter(|_| !needs.is_empty()));
-            cluster
-                .enqueue_command(&flags, &["sh".into(), "-c".into(), script])
-                .await?;
+            cluster.enqueue_command(&flags, &["sh".into(), "-c".into(), script]).await?;
         }
         let read_log = || std::fs::read_to_string(&log).unwrap_or_default();
         for kill in 0..=kills {
@@ -99,10 +88,7 @@ fn diamond_pairs_runs_of_one_time_despite_failures_and_killed_leaders() {
         ensure!(!log.contains("wrong"), "{log}");
         let (runs, mut times) = (cluster.json(&["runs", "bottom"]).await?, BTreeSet::new());
         for run in rows(&runs)? {
-            ensure!(
-                times.insert(text(run, "scheduled_at")?),
-                "two runs for one time: {runs}"
-            );
+            ensure!(times.insert(text(run, "scheduled_at")?), "two runs for one time: {runs}");
         }
         Ok(())
     });

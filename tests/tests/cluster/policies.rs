@@ -21,10 +21,7 @@ fn group_limits_concurrent_runs() {
         let waiting = cluster.json(&["runs", "--state", "PENDING"]).await?;
         ensure!(rows(&waiting)?.len() == 2, "{waiting}");
         for run in rows(&waiting)? {
-            ensure!(
-                run["pending"] == "blocked" && text(run, "reason")?.contains("group g"),
-                "{run}"
-            );
+            ensure!(run["pending"] == "blocked" && text(run, "reason")?.contains("group g"), "{run}");
         }
         wait_for_explanation(cluster, text(&rows(&waiting)?[0], "run")?, "limit 2").await?;
         cluster.run_sample_task().await?;
@@ -47,12 +44,8 @@ fn runs_go_to_workers_with_the_required_labels() {
         for _ in 0..20 {
             cluster.enqueue(&["--require", "gpu=yes", "--sample", "ok"]).await?;
         }
-        wait_for_explanation(
-            cluster,
-            "1:1",
-            "a worker with gpu=yes: none of the connected workers (3) matches",
-        )
-        .await?;
+        wait_for_explanation(cluster, "1:1", "a worker with gpu=yes: none of the connected workers (3) matches")
+            .await?;
         let pending = cluster.json(&["runs", "1"]).await?;
         ensure!(text(&rows(&pending)?[0], "reason")?.contains("gpu=yes"), "{pending}");
         cluster.run_sample_task().await?;
@@ -64,9 +57,7 @@ fn runs_go_to_workers_with_the_required_labels() {
         cluster.nodes[with_gpu].set_arguments(arguments);
         cluster.start(with_gpu)?;
         for id in 1..=20 {
-            cluster
-                .cli_ok(&["wait", &format!("{id}:1"), "--timeout", "20s"])
-                .await?;
+            cluster.cli_ok(&["wait", &format!("{id}:1"), "--timeout", "20s"]).await?;
         }
         let runs = cluster.json(&["runs", "1"]).await?;
         let worker = text(&rows(&runs)?[0], "worker")?.to_owned();
@@ -79,21 +70,10 @@ fn runs_go_to_workers_with_the_required_labels() {
 fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         cluster.enqueue(&["--name", "a", "--manual", "--sample", "ok"]).await?;
-        cluster
-            .enqueue(&["--name", "b", "--manual", "--sample", "fail"])
-            .await?;
-        let both = cluster
-            .enqueue(&["--after", "a,b", "--on", "any", "--sample", "ok"])
-            .await?
-            .to_string();
-        let vain = cluster
-            .enqueue(&["--name", "vain", "--after", "b", "--sample", "ok"])
-            .await?
-            .to_string();
-        let last = cluster
-            .enqueue(&["--after", "vain", "--on", "failure", "--sample", "ok"])
-            .await?
-            .to_string();
+        cluster.enqueue(&["--name", "b", "--manual", "--sample", "fail"]).await?;
+        let both = cluster.enqueue(&["--after", "a,b", "--on", "any", "--sample", "ok"]).await?.to_string();
+        let vain = cluster.enqueue(&["--name", "vain", "--after", "b", "--sample", "ok"]).await?.to_string();
+        let last = cluster.enqueue(&["--after", "vain", "--on", "failure", "--sample", "ok"]).await?.to_string();
         wait_for_explanation(cluster, &both, "It waits for tasks 1, 2 to end (on any)").await?;
         cluster.cli_ok(&["run", "a", "--wait"]).await?;
         wait_for_explanation(cluster, &both, "It waits for task 2 to end (on any)").await?;
@@ -112,18 +92,8 @@ fn dependent_tasks_wait_and_fail_when_their_condition_cannot_be_met() {
 #[test]
 fn schedule_ends_at_its_limits_and_backfill_runs_past_occurrences() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let flags = [
-            "--every",
-            "200ms",
-            "--count",
-            "3",
-            "--jitter",
-            "100ms",
-            "--overlap",
-            "queue-all",
-            "--sample",
-            "ok",
-        ];
+        let flags =
+            ["--every", "200ms", "--count", "3", "--jitter", "100ms", "--overlap", "queue-all", "--sample", "ok"];
         let id = cluster.enqueue(&flags).await?.to_string();
         cluster.cli_ok(&["wait", &id, "--timeout", "10s"]).await?;
         let runs = cluster.json(&["runs", &id]).await?;
@@ -142,14 +112,7 @@ fn schedule_ends_at_its_limits_and_backfill_runs_past_occurrences() {
                 "ok",
             ])
             .await?;
-        let range = [
-            "backfill",
-            "daily",
-            "--from",
-            "2026-01-01T00:00Z",
-            "--to",
-            "2026-01-07T23:59:59Z",
-        ];
+        let range = ["backfill", "daily", "--from", "2026-01-01T00:00Z", "--to", "2026-01-07T23:59:59Z"];
         let made = cluster.json(&range).await?;
         ensure!(rows(&made)?.len() == 7, "{made}");
         eventually("all seven have run", EVENT_TIMEOUT, async || {
@@ -161,21 +124,11 @@ fn schedule_ends_at_its_limits_and_backfill_runs_past_occurrences() {
                 times.push(text(run, "scheduled_at")?);
             }
             times.sort_unstable();
-            ensure!(
-                times[0] == "2026-01-01T06:30:00.000Z" && times[6] == "2026-01-07T06:30:00.000Z",
-                "{times:?}"
-            );
+            ensure!(times[0] == "2026-01-01T06:30:00.000Z" && times[6] == "2026-01-07T06:30:00.000Z", "{times:?}");
             Ok(())
         })
         .await?;
-        let line = [
-            "backfill",
-            "daily",
-            "--from",
-            "2026-01-01T00:00Z",
-            "--to",
-            "2999-01-01T00:00Z",
-        ];
+        let line = ["backfill", "daily", "--from", "2026-01-01T00:00Z", "--to", "2999-01-01T00:00Z"];
         let refused = cluster.cli(&line).await?;
         refused.expect_failure(REFUSED, &["to", "after now"])
     });

@@ -20,10 +20,7 @@ impl Poller {
         let instance = format!("{:032x}", rand::random::<u128>());
         let labels = json!({"app": "shop", "app-version": name});
         let identity = json!({"worker": name, "instance": instance, "queues": ["q"], "slots": 2, "labels": labels});
-        Self {
-            identity,
-            seq: Cell::new(0),
-        }
+        Self { identity, seq: Cell::new(0) }
     }
 
     async fn send(&self, node: &Node, fields: &Value) -> Result<Response> {
@@ -65,44 +62,21 @@ fn lost_answer_is_repeated_also_by_the_next_leader_and_a_repeated_result_counts_
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let (worker, follower) = (Poller::new("w"), cluster.follower().await?);
         // A parser that is not exact changes the last digit.
-        cluster
-            .enqueue(&[
-                "--queue",
-                "q",
-                "--payload",
-                "0.9238829120510785",
-                "--delivery",
-                "at-most-once",
-            ])
-            .await?;
+        cluster.enqueue(&["--queue", "q", "--payload", "0.9238829120510785", "--delivery", "at-most-once"]).await?;
         let job = worker.take(&cluster.nodes[follower]).await?;
-        ensure!(
-            job["payload"] == 0.923_882_912_051_078_5 && job["stop_after_ms"].is_null(),
-            "{job}"
-        );
-        ensure!(
-            cluster.json(&["get", "1:1"]).await?["state"] == "RUNNING",
-            "it was not granted"
-        );
+        ensure!(job["payload"] == 0.923_882_912_051_078_5 && job["stop_after_ms"].is_null(), "{job}");
+        ensure!(cluster.json(&["get", "1:1"]).await?["state"] == "RUNNING", "it was not granted");
         ensure!(worker.take(&cluster.nodes[follower]).await? == job);
         cluster.kill_leader().await?;
         let node = &cluster.nodes[follower];
         ensure!(worker.take(node).await? == job);
         for result in [1, 2] {
-            worker
-                .report(node, &job, json!({"outcome": "finished", "result": result}))
-                .await?;
+            worker.report(node, &job, json!({"outcome": "finished", "result": result})).await?;
             let answer = worker.send(node, &json!({})).await?;
-            ensure!(
-                answer.json()?["start"] == json!([]) && answer.header("sched-leader").is_some(),
-                "{answer:?}"
-            );
+            ensure!(answer.json()?["start"] == json!([]) && answer.header("sched-leader").is_some(), "{answer:?}");
         }
         let run = cluster.json(&["get", "1:1"]).await?;
-        ensure!(
-            run["state"] == "FINISHED" && run["result"] == 1 && run["stale_reports"] == 0,
-            "{run}"
-        );
+        ensure!(run["state"] == "FINISHED" && run["result"] == 1 && run["stale_reports"] == 0, "{run}");
         Ok(())
     });
 }
@@ -131,10 +105,7 @@ fn only_failures_use_tries_and_giving_up_ends_them() {
             (json!({"outcome": "crashed"}), 1),
             (json!({"outcome": "snoozed", "delay": "1s"}), 1),
             (json!({"outcome": "failed", "result": {"page": 7}}), 1),
-            (
-                json!({"outcome": "failed", "retry": false, "reason": "no such order", "output": "last words"}),
-                2,
-            ),
+            (json!({"outcome": "failed", "retry": false, "reason": "no such order", "output": "last words"}), 2),
         ] {
             let job = worker.take(node).await?;
             ensure!(job["try_number"] == try_number && job["kill_after_ms"] == 8000, "{job}");
@@ -158,11 +129,7 @@ fn cancelled_and_foreign_attempts_are_stopped_and_forgotten_ones_start_again() {
             let run = format!("{}:1", cluster.enqueue(&["--queue", "q"]).await?);
             let job = worker.take(node).await?;
             cluster.cli_ok(&["cancel", &run]).await?;
-            let (held, outcome) = if has_arrived {
-                (running(&job), "stopped")
-            } else {
-                (json!({}), "refused")
-            };
+            let (held, outcome) = if has_arrived { (running(&job), "stopped") } else { (json!({}), "refused") };
             ensure!(worker.wait_for(node, "stop", held).await? == job["attempt"]);
             worker.report(node, &job, json!({"outcome": outcome})).await?;
             cluster.wait_for_state(&run, "TERMINATED", EVENT_TIMEOUT).await?;
@@ -185,10 +152,7 @@ fn at_most_once_run_reaches_a_worker_that_keeps_reopening_and_is_not_lost_when_t
         let (worker, node) = (Poller::new("w"), &cluster.nodes[0]);
         cluster.enqueue(&["--queue", "q", "--delivery", "at-most-once"]).await?;
         eventually("the run is offered", EVENT_TIMEOUT, async || {
-            let answer = worker
-                .send(node, &json!({"slots": 1 + worker.seq.get()}))
-                .await?
-                .json()?;
+            let answer = worker.send(node, &json!({"slots": 1 + worker.seq.get()})).await?.json()?;
             ensure!(answer["start"][0]["run"] == "1:1", "{answer}");
             Ok(())
         })
@@ -206,11 +170,7 @@ fn poll_with_many_values_and_half_a_character_is_accepted() {
         let end = |task| json!({"attempt": format!("{task}:1@5.0"), "outcome": "finished", "result": vec![1; 8000], "output": "HALF"});
         (body["seq"], body["ended"]) = (1.into(), (1..40).map(end).collect());
         let body = body.to_string().replace("HALF", "\\ud83d");
-        cluster.nodes[0]
-            .http(("POST", "/v1/poll"), &[], &body)
-            .await?
-            .json()
-            .map(drop)
+        cluster.nodes[0].http(("POST", "/v1/poll"), &[], &body).await?.json().map(drop)
     });
 }
 
@@ -227,13 +187,7 @@ fn output_of_a_running_attempt_is_fetched_for_its_reader() {
             let run = node.http(("GET", "/v1/runs/1:1"), &[], "").await?.json()?;
             ensure!(run["progress"]["percent"] == 50, "{run}");
             // Only the running attempt has had the first line.
-            worker
-                .report(
-                    node,
-                    &job,
-                    json!({"outcome": "finished", "output": "two\n", "output_size": 8}),
-                )
-                .await
+            worker.report(node, &job, json!({"outcome": "finished", "output": "two\n", "output_size": 8})).await
         };
         let (output, ()) = tokio::try_join!(cluster.cli_ok(&["logs", "--follow", "1:1"]), work)?;
         ensure!(output.trim() == "one\ntwo", "{output:?}");
@@ -253,40 +207,18 @@ fn wrong_polls_are_refused_with_their_field() {
             (json!({"queues": ["@any"]}), 422, "reserved"),
             (json!({"slots": 10_001}), 422, "slots"),
             (json!({"slot": 1}), 422, "slots"),
-            (
-                json!({"ended": [["1:1@5.0", "finished", "", 7, true, null, 0, 0, "", 0]]}),
-                422,
-                "ended[0].result",
-            ),
+            (json!({"ended": [["1:1@5.0", "finished", "", 7, true, null, 0, 0, "", 0]]}), 422, "ended[0].result"),
             (json!({"running": [{"attempt": "1:1"}]}), 422, "running[0].attempt"),
             (json!({"running": [held, held]}), 422, "once"),
             (json!({"running": [held], "leave": true}), 422, "leave"),
-            (
-                json!({"ended": [{"attempt": "1:1@5.0", "outcome": "done"}]}),
-                422,
-                "ended[0].outcome",
-            ),
-            (
-                json!({"ended": [{"attempt": "1:1@5.0", "outcome": "snoozed"}]}),
-                422,
-                "ended[0].delay",
-            ),
-            (
-                json!({"ended": [{"attempt": "1:1@5.0", "outcome": "failed", "error": ""}]}),
-                422,
-                "error",
-            ),
+            (json!({"ended": [{"attempt": "1:1@5.0", "outcome": "done"}]}), 422, "ended[0].outcome"),
+            (json!({"ended": [{"attempt": "1:1@5.0", "outcome": "snoozed"}]}), 422, "ended[0].delay"),
+            (json!({"ended": [{"attempt": "1:1@5.0", "outcome": "failed", "error": ""}]}), 422, "error"),
         ] {
             let answer = worker.send(node, &fields).await?;
-            ensure!(
-                answer.status == status && answer.body.contains(part),
-                "{fields}: {answer:?}"
-            );
+            ensure!(answer.status == status && answer.body.contains(part), "{fields}: {answer:?}");
         }
-        ensure!(
-            !cluster.json(&["workers"]).await?.to_string().contains("app-version"),
-            "a session was opened"
-        );
+        ensure!(!cluster.json(&["workers"]).await?.to_string().contains("app-version"), "a session was opened");
         worker.send(node, &json!({})).await?.json()?;
         let (late, namesake, nothing) = (json!({"seq": 0}), Poller::new("w"), json!({}));
         let (late, namesake) = tokio::try_join!(worker.send(node, &late), namesake.send(node, &nothing))?;
@@ -300,26 +232,15 @@ fn periodic(name: &str, cron: &str) -> Value {
 }
 
 async fn put_app(node: &Node, version: &str, tasks: &Value) -> Result<Response> {
-    node.http(
-        ("PUT", &format!("/v1/apps/shop/tasks?version={version}")),
-        &[],
-        &tasks.to_string(),
-    )
-    .await
+    node.http(("PUT", &format!("/v1/apps/shop/tasks?version={version}")), &[], &tasks.to_string()).await
 }
 
 #[test]
 fn periodic_jobs_change_once_all_workers_have_the_same_version() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (old, new, node) = (Poller::new("old"), Poller::new("new"), &cluster.nodes[0]);
-        cluster
-            .enqueue(&["--name", "shop.by-hand", "--cron", "@yearly", "--sample", "ok"])
-            .await?;
-        let before = json!([
-            periodic("shop.a", "@daily"),
-            periodic("shop.b", "@daily"),
-            periodic("shop.c", "@daily")
-        ]);
+        cluster.enqueue(&["--name", "shop.by-hand", "--cron", "@yearly", "--sample", "ok"]).await?;
+        let before = json!([periodic("shop.a", "@daily"), periodic("shop.b", "@daily"), periodic("shop.c", "@daily")]);
         let after = json!([periodic("shop.a", "@daily"), periodic("shop.b", "@weekly")]);
         for answer in try_join_all((0..20).map(|_| put_app(node, "old", &before))).await? {
             answer.json()?;
@@ -336,12 +257,7 @@ fn periodic_jobs_change_once_all_workers_have_the_same_version() {
         new.send(node, &json!({})).await?.json()?;
         ensure!(put_app(node, "old", &before).await?.json()?["waiting_for"] == json!(["new"]));
         let once = json!({"name": "shop.once", "action": {"queue": "q"}});
-        for wrong in [
-            once,
-            periodic("other.x", "@daily"),
-            periodic("shop.d", "@daily"),
-            periodic("shop.e", "often"),
-        ] {
+        for wrong in [once, periodic("other.x", "@daily"), periodic("shop.d", "@daily"), periodic("shop.e", "often")] {
             let answer = put_app(node, "new", &json!([periodic("shop.d", "@daily"), wrong])).await?;
             ensure!(answer.status == 422 && answer.body.contains("[1]."), "{answer:?}");
         }

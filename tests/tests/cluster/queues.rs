@@ -7,10 +7,7 @@ use sched_tests::{Cluster, Plan, eventually, http, scenario};
 use serde_json::{Value, json};
 
 async fn post(cluster: &Cluster, path: &str, body: &Value) -> Result<Value> {
-    cluster.nodes[0]
-        .http(("POST", path), &[], &body.to_string())
-        .await?
-        .json()
+    cluster.nodes[0].http(("POST", path), &[], &body.to_string()).await?.json()
 }
 
 #[test]
@@ -25,10 +22,7 @@ fn rate_holds_in_every_window_through_a_change_of_leader() {
         let runs = cluster.client()?.list_all(v1::ListRunsRequest::default()).await?;
         let mut starts: Vec<_> = runs.iter().filter_map(|run| run.assigned_at_unix_ms).collect();
         starts.sort_unstable();
-        ensure!(
-            starts.len() >= 11 && starts.windows(6).all(|six| six[5] - six[0] >= 4000),
-            "{starts:?}"
-        );
+        ensure!(starts.len() >= 11 && starts.windows(6).all(|six| six[5] - six[0] >= 4000), "{starts:?}");
         Ok(())
     });
 }
@@ -51,12 +45,7 @@ fn retry_after_holds_the_group() {
 fn unique_tasks_are_submitted_but_never_applied() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let job = |payload| json!({ "name": "a", "schedule": { "in": "1h" }, "action": { "queue": "q", "payload": [payload] } });
-        let batch = post(
-            cluster,
-            "/v1/batch?if_exists=replace",
-            &json!([job("first"), job("second")]),
-        )
-        .await?;
+        let batch = post(cluster, "/v1/batch?if_exists=replace", &json!([job("first"), job("second")])).await?;
         let kept = post(cluster, "/v1/tasks?if_exists=keep", &job("third")).await?;
         ensure!(batch["results"][1]["id"] == 1 && kept["id"] == 1, "{batch} {kept}");
         let flags = ["enqueue", "--name", "a", "--if-exists", "replace", "--sample", "ok"];
@@ -69,14 +58,8 @@ fn unique_tasks_are_submitted_but_never_applied() {
             cluster.wait_for_state(id, "FINISHED", EVENT_TIMEOUT).await?;
         }
         let file = json!({ "action": { "sample": "ok" }, "policy": { "if_exists": "keep" }, "name": "a" });
-        let refused = cluster.nodes[0]
-            .http(("PUT", "/v1/tasks/a"), &[], &file.to_string())
-            .await?;
-        ensure!(
-            refused.body.contains("each time that it is applied"),
-            "{}",
-            refused.body
-        );
+        let refused = cluster.nodes[0].http(("PUT", "/v1/tasks/a"), &[], &file.to_string()).await?;
+        ensure!(refused.body.contains("each time that it is applied"), "{}", refused.body);
         Ok(())
     });
 }
@@ -98,10 +81,7 @@ fn failures_of_a_queue_are_retried_in_several_steps() {
         ensure!(cluster.json(&["queues", "retry", "shop"]).await?["jobs"] == JOBS);
         let list = cluster.nodes[0].http(("GET", "/v1/queues"), &[], "").await?.json()?;
         let (queue, first) = (&list["queues"][0], cluster.json(&["get", "1:1"]).await?);
-        ensure!(
-            queue["waiting"] == JOBS && queue["failed"] == 0 && queue["workers"] == 0,
-            "{list}"
-        );
+        ensure!(queue["waiting"] == JOBS && queue["failed"] == 0 && queue["workers"] == 0, "{list}");
         ensure!(text(queue, "oldest")? == text(&first, "scheduled_at")?, "{list}");
 
         let worker = json!({ "worker": "w", "instance": "1".repeat(32), "seq": 1, "queues": ["idle"], "slots": 1 });

@@ -16,13 +16,8 @@ fn failed_runs_are_shown_and_retried() {
         // Fails until a file exists.
         let flag = cluster.file("mended").display().to_string();
         let script = format!("echo looking; test -e {flag} || {{ echo broken >&2; exit 3; }}");
-        let failed = cluster
-            .cli(&["enqueue", "--name", "fragile", "--wait", "--", "/bin/sh", "-c", &script])
-            .await?;
-        ensure!(
-            failed.code == REFUSED,
-            "--wait exits with 1 when the task failed: {failed}"
-        );
+        let failed = cluster.cli(&["enqueue", "--name", "fragile", "--wait", "--", "/bin/sh", "-c", &script]).await?;
+        ensure!(failed.code == REFUSED, "--wait exits with 1 when the task failed: {failed}");
         let runs = cluster.json(&["runs", "--state", "FAILED"]).await?;
         let run = &rows(&runs)?[0];
         ensure!(run["exit_code"] == 3 && run["state"] == "FAILED", "{run}");
@@ -62,10 +57,7 @@ fn commands_record_processor_time_and_peak_memory() {
         let id = cluster.enqueue(&["--sample", "ok"]).await?;
         cluster.cli_ok(&["wait", &id.to_string()]).await?;
         let run = cluster.json(&["get", &format!("{id}:1")]).await?;
-        ensure!(
-            run.get("cpu_ms").is_none() && run.get("memory_peak_bytes").is_none(),
-            "{run}"
-        );
+        ensure!(run.get("cpu_ms").is_none() && run.get("memory_peak_bytes").is_none(), "{run}");
         Ok(())
     });
 }
@@ -75,10 +67,7 @@ fn retries_snoozes_and_time_limits_apply() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("tries", "exit 1");
-        let id = cluster
-            .enqueue_command(&["--tries", "3", "--retry-delay", "200ms"], &argv)
-            .await?
-            .to_string();
+        let id = cluster.enqueue_command(&["--tries", "3", "--retry-delay", "200ms"], &argv).await?.to_string();
         let starts = recorder.wait_for_starts("tries", 3, EVENT_TIMEOUT).await?;
         ensure!(starts.iter().map(|start| start.attempt).eq(1..=3), "{starts:?}");
         let ended = cluster.cli(&["wait", &id, "--timeout", "10s"]).await?;
@@ -92,23 +81,15 @@ fn retries_snoozes_and_time_limits_apply() {
         let run = recorder.wait_for_starts("delay", 1, EVENT_TIMEOUT).await?.remove(0).run;
         eventually("the run is delayed", EVENT_TIMEOUT, async || {
             let shown = cluster.json(&["get", &run]).await?;
-            ensure!(
-                shown["state"] == "PENDING" && text(&shown, "reason")?.contains("75"),
-                "{shown}"
-            );
+            ensure!(shown["state"] == "PENDING" && text(&shown, "reason")?.contains("75"), "{shown}");
             Ok(())
         })
         .await?;
 
         // The whole process tree is killed.
-        let argv = recorder.argv_with_script(
-            "limit",
-            &format!("( exec sleep 600 ) & sleep 600; : >'{}'", recorder.path().display()),
-        );
-        let id = cluster
-            .enqueue_command(&["--time-limit", "500ms"], &argv)
-            .await?
-            .to_string();
+        let argv = recorder
+            .argv_with_script("limit", &format!("( exec sleep 600 ) & sleep 600; : >'{}'", recorder.path().display()));
+        let id = cluster.enqueue_command(&["--time-limit", "500ms"], &argv).await?.to_string();
         let ended = cluster.cli(&["wait", &id, "--timeout", "20s"]).await?;
         ensure_code(ended, REFUSED)?;
         let run = cluster.json(&["runs", &id]).await?[0].clone();
@@ -125,11 +106,7 @@ fn running_run_can_be_cancelled_and_killed() {
             let argv = recorder.argv_with_script(note, "exec sleep 600");
             let id = cluster.enqueue_command(&[], &argv).await?.to_string();
             let run = recorder.wait_for_starts(note, 1, EVENT_TIMEOUT).await?.remove(0).run;
-            let arguments = if verb == "cancel" {
-                vec!["cancel", &run]
-            } else {
-                vec!["dequeue", &id, "--kill"]
-            };
+            let arguments = if verb == "cancel" { vec!["cancel", &run] } else { vec!["dequeue", &id, "--kill"] };
             cluster.cli_ok(&arguments).await?;
             cluster.wait_for_state(&run, "TERMINATED", EVENT_TIMEOUT).await?;
         }
@@ -142,9 +119,7 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("a", "exec sleep 600");
-        let id = cluster
-            .enqueue_command(&["--manual", "--name", "a", "--overlap", "queue-all"], &argv)
-            .await?;
+        let id = cluster.enqueue_command(&["--manual", "--name", "a", "--overlap", "queue-all"], &argv).await?;
         for _ in 0..3 {
             cluster.cli_ok(&["run", "a"]).await?;
         }
@@ -152,16 +127,12 @@ fn cancel_all_ends_running_and_deferred_runs_and_keeps_the_task() {
         let cancelled = cluster.json(&["cancel", "--all", "a"]).await?;
         let expected = [1, 2, 3].map(|number| json!({ "run": format!("{id}:{number}"), "task": id }));
         ensure!(cancelled == json!(expected), "{cancelled}");
-        eventually(
-            "all are terminated, and only the first was started",
-            EVENT_TIMEOUT,
-            async || {
-                let runs = cluster.json(&["runs", "a", "--state", "terminated"]).await?;
-                let attempts: Vec<_> = rows(&runs)?.iter().map(|run| &run["attempts"]).collect();
-                ensure!(attempts == [0, 0, 1], "{runs}");
-                Ok(())
-            },
-        )
+        eventually("all are terminated, and only the first was started", EVENT_TIMEOUT, async || {
+            let runs = cluster.json(&["runs", "a", "--state", "terminated"]).await?;
+            let attempts: Vec<_> = rows(&runs)?.iter().map(|run| &run["attempts"]).collect();
+            ensure!(attempts == [0, 0, 1], "{runs}");
+            Ok(())
+        })
         .await?;
         ensure!(cluster.json(&["cancel", "--all", "a"]).await? == json!([]));
         cluster.cli_ok(&["run", "a"]).await?;
@@ -201,13 +172,7 @@ fn output_is_followed_through_any_node() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let go = cluster.file("go");
-        rustix::fs::mknodat(
-            rustix::fs::CWD,
-            &go,
-            rustix::fs::FileType::Fifo,
-            rustix::fs::Mode::RWXU,
-            0,
-        )?;
+        rustix::fs::mknodat(rustix::fs::CWD, &go, rustix::fs::FileType::Fifo, rustix::fs::Mode::RWXU, 0)?;
         share::allow_command_access(&go)?;
         // Prints a line, waits for input, and prints another.
         let more = format!("echo first; read -r word <'{}'; echo \"second $word\"", go.display());
@@ -228,31 +193,17 @@ fn output_is_followed_through_any_node() {
         }
         tokio::fs::write(&go, "word\n").await?;
         for (mut child, mut lines) in followers {
-            let second = timeout(EVENT_TIMEOUT, lines.next_line())
-                .await
-                .context("the second line does not come")??;
+            let second = timeout(EVENT_TIMEOUT, lines.next_line()).await.context("the second line does not come")??;
             ensure!(second.as_deref() == Some("second word"), "{second:?}");
             ensure!(
-                timeout(EVENT_TIMEOUT, lines.next_line())
-                    .await
-                    .context("the end does not come")??
-                    .is_none(),
+                timeout(EVENT_TIMEOUT, lines.next_line()).await.context("the end does not come")??.is_none(),
                 "more than was said"
             );
-            ensure!(
-                timeout(EVENT_TIMEOUT, child.wait()).await??.success(),
-                "logs -f ends well when the run does"
-            );
+            ensure!(timeout(EVENT_TIMEOUT, child.wait()).await??.success(), "logs -f ends well when the run does");
         }
         // The output remains available, in full and in part.
-        ensure!(
-            cluster.cli_ok(&["logs", "talk"]).await? == "first\nsecond word\n",
-            "the whole output"
-        );
-        ensure!(
-            cluster.cli_ok(&["logs", "talk", "--tail", "5"]).await? == "word\n",
-            "the end of it"
-        );
+        ensure!(cluster.cli_ok(&["logs", "talk"]).await? == "first\nsecond word\n", "the whole output");
+        ensure!(cluster.cli_ok(&["logs", "talk", "--tail", "5"]).await? == "word\n", "the end of it");
         Ok(())
     });
 }
@@ -265,23 +216,15 @@ fn http_sample_and_command_results_are_reported() {
             false => ("404 Not Found", String::new()),
         })
         .await?;
-        let well = cluster
-            .enqueue(&["--http", &format!("POST {}/fine", server.url), "--body", "hello"])
-            .await?
-            .to_string();
+        let well =
+            cluster.enqueue(&["--http", &format!("POST {}/fine", server.url), "--body", "hello"]).await?.to_string();
         cluster.cli_ok(&["wait", &well, "--timeout", "10s"]).await?;
         let run = cluster.json(&["runs", &well]).await?[0].clone();
         ensure!(run["exit_code"] == 200, "the status is the exit code: {run}");
         let asked = server.requests()[0].to_ascii_lowercase();
         ensure!(asked.starts_with("post /fine ") && asked.ends_with("hello"), "{asked}");
-        ensure!(
-            asked.contains(&format!("idempotency-key: {well}:1")),
-            "the run's identity goes along: {asked}"
-        );
-        let gone = cluster
-            .enqueue(&["--http", &format!("{}/gone", server.url)])
-            .await?
-            .to_string();
+        ensure!(asked.contains(&format!("idempotency-key: {well}:1")), "the run's identity goes along: {asked}");
+        let gone = cluster.enqueue(&["--http", &format!("{}/gone", server.url)]).await?.to_string();
         ensure_code(cluster.cli(&["wait", &gone, "--timeout", "10s"]).await?, REFUSED)?;
         let run = cluster.json(&["runs", &gone]).await?[0].clone();
         ensure!(run["exit_code"] == 404, "{run}");

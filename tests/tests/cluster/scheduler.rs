@@ -53,10 +53,7 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
             }
             let leaders = rows(&nodes)?.iter().filter(|node| node["role"] == "LEADER").count();
             ensure!(leaders == 1, "{nodes}");
-            ensure!(
-                !cluster.cli_ok_at(index, &["status"]).await?.is_empty(),
-                "status prints a table"
-            );
+            ensure!(!cluster.cli_ok_at(index, &["status"]).await?.is_empty(), "status prints a table");
         }
         eventually("no findings", EVENT_TIMEOUT, async || cluster.cli_ok(&["check"]).await).await?;
         let yaml = cluster.cli_ok(&["--output", "yaml", "status"]).await?;
@@ -69,20 +66,9 @@ fn status_nodes_and_check_describe_a_healthy_cluster() {
 #[test]
 fn expired_calendar_is_reported() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        cluster
-            .json(&["calendar", "set", "holidays", "--day", "2020-01-01"])
-            .await?;
+        cluster.json(&["calendar", "set", "holidays", "--day", "2020-01-01"]).await?;
         cluster.cli_ok(&["check"]).await.context("nothing uses it yet")?;
-        let task = [
-            "--cron",
-            "0 9 * * *",
-            "--calendar",
-            "holidays",
-            "--name",
-            "report",
-            "--sample",
-            "ok",
-        ];
+        let task = ["--cron", "0 9 * * *", "--calendar", "holidays", "--name", "report", "--sample", "ok"];
         cluster.enqueue(&task).await?;
         let found = cluster.cli(&["check"]).await?.to_string();
         ensure!(
@@ -104,23 +90,13 @@ fn operations_stay_spooled_until_start() {
 
         cluster.cli_ok(&["shutdown", "--message", "moving house"]).await?;
         let status = cluster.json(&["status"]).await?;
-        ensure!(
-            status["state"] == "SHUTDOWN" && status.to_string().contains("moving house"),
-            "{status}"
-        );
-        let reply = cluster
-            .json(&[&["enqueue", "--name", "kept", "--in", "200ms", "--"], &command[..]].concat())
-            .await?;
+        ensure!(status["state"] == "SHUTDOWN" && status.to_string().contains("moving house"), "{status}");
+        let reply =
+            cluster.json(&[&["enqueue", "--name", "kept", "--in", "200ms", "--"], &command[..]].concat()).await?;
         ensure!(reply["state"] == "SPOOLED" && reply["id"].is_u64(), "{reply}");
         let spool = cluster.json(&["show", "spool"]).await?;
-        ensure!(
-            rows(&spool)?.len() == 1 && spool.to_string().contains("kept"),
-            "{spool}"
-        );
-        ensure!(
-            cluster.json(&["status"]).await?["spooled"] == 1,
-            "status counts the spool"
-        );
+        ensure!(rows(&spool)?.len() == 1 && spool.to_string().contains("kept"), "{spool}");
+        ensure!(cluster.json(&["status"]).await?["spooled"] == 1, "status counts the spool");
 
         // The spool survives a killed leader, and the name stays reserved.
         let leader = cluster.kill_leader().await?;
@@ -152,10 +128,7 @@ fn clear_spool_reports_the_number_removed() {
         ensure!(cleared.contains('3'), "{cleared}");
         ensure!(cluster.count(&["show", "spool"]).await? == 0, "the spool is empty");
         cluster.cli_ok(&["start"]).await?;
-        ensure!(
-            cluster.json(&["status"]).await?["waiting"] == 0,
-            "cleared tasks do not come back"
-        );
+        ensure!(cluster.json(&["status"]).await?["waiting"] == 0, "cleared tasks do not come back");
         Ok(())
     });
 }
@@ -203,10 +176,7 @@ fn followers_of_a_stopped_leader_answer_reads_promptly() {
         let stopped = Instant::now();
         for node in followers {
             eventually("a read is answered", EVENT_TIMEOUT, async || {
-                let asked = cluster.nodes[node]
-                    .api()
-                    .list_tasks(v1::ListTasksRequest::default())
-                    .await;
+                let asked = cluster.nodes[node].api().list_tasks(v1::ListTasksRequest::default()).await;
                 Ok(asked.map(drop)?)
             })
             .await?;

@@ -21,23 +21,14 @@ fn delayed_and_recurring_examples_start_promptly() {
         let script = "date >> out.txt";
         let rule = "FREQ=MINUTELY;BYSECOND=40";
         let before = now_ms();
-        let reply = cluster
-            .json(&["enqueue", "--rrule", rule, "--", "/bin/sh", "-c", script])
-            .await?;
+        let reply = cluster.json(&["enqueue", "--rrule", rule, "--", "/bin/sh", "-c", script]).await?;
         let next = tasks::parse_rfc3339_ms(text(&reply, "next_run")?)?;
-        ensure!(
-            next % 60_000 == 40_000 && (before..=now_ms() + 61_000).contains(&next),
-            "{reply}"
-        );
+        ensure!(next % 60_000 == 40_000 && (before..=now_ms() + 61_000).contains(&next), "{reply}");
         // Trigger the run instead of waiting a minute.
         let id = reply["id"].as_u64().context("no id")?.to_string();
         cluster.cli_ok(&["run", &id, "--wait"]).await?;
         let written = find(cluster.folder(), "out.txt").context("out.txt is nowhere")?;
-        ensure!(
-            std::fs::read_to_string(&written)?.lines().count() == 1,
-            "{}",
-            written.display()
-        );
+        ensure!(std::fs::read_to_string(&written)?.lines().count() == 1, "{}", written.display());
         Ok(())
     });
 }
@@ -71,15 +62,9 @@ fn every_schedule_kind_starts_on_time() {
         for together in schedules.chunks(4) {
             futures::future::try_join_all(together.iter().map(&enqueue)).await?;
         }
-        for (note, number) in [
-            ("now", 1),
-            ("in", 1),
-            ("at", 1),
-            ("cron", 1),
-            ("minutely", 1),
-            ("every", 3),
-            ("secondly", 3),
-        ] {
+        for (note, number) in
+            [("now", 1), ("in", 1), ("at", 1), ("cron", 1), ("minutely", 1), ("every", 3), ("secondly", 3)]
+        {
             recorder.wait_for_starts(note, number, EVENT_TIMEOUT).await?;
         }
         let by_note = recorder.starts_by_note();
@@ -89,10 +74,7 @@ fn every_schedule_kind_starts_on_time() {
         }
         for start in &by_note["every"] {
             let due = tasks::parse_rfc3339_ms(&start.scheduled_at)?;
-            ensure!(
-                due % 2000 == 0,
-                "every 2s counts from the epoch, not from a process: {start:?}"
-            );
+            ensure!(due % 2000 == 0, "every 2s counts from the epoch, not from a process: {start:?}");
         }
         // Their schedules are exhausted.
         for name in ["secondly", "at"] {
@@ -110,10 +92,7 @@ fn time_zones_and_manual_tasks_work() {
         let reply = cluster.json(&[&["enqueue"], &nepal[..]].concat()).await?;
         ensure!(text(&reply, "next_run")?.ends_with("T18:45:00.000Z"), "{reply}");
 
-        let manual = cluster
-            .enqueue(&["--manual", "--params", r#"{"DAY": {}}"#, "--sample", "ok"])
-            .await?
-            .to_string();
+        let manual = cluster.enqueue(&["--manual", "--params", r#"{"DAY": {}}"#, "--sample", "ok"]).await?.to_string();
         let task = cluster.json(&["get", &manual]).await?;
         ensure!(task["next_run"].is_null(), "{task}");
         let run = cluster.json(&["run", &manual, "--param", "DAY=monday"]).await?;
@@ -133,16 +112,9 @@ fn time_zones_and_manual_tasks_work() {
             "--count",
             "3",
         ];
-        let times = cli::run_without_cluster(&[&["--output", "json"], &next[..]].concat())
-            .await?
-            .json()?;
-        let expected: Value = [
-            "2026-04-05T12:00:00.000Z",
-            "2027-03-28T12:00:00.000Z",
-            "2028-04-16T12:00:00.000Z",
-        ]
-        .into_iter()
-        .collect();
+        let times = cli::run_without_cluster(&[&["--output", "json"], &next[..]].concat()).await?.json()?;
+        let expected: Value =
+            ["2026-04-05T12:00:00.000Z", "2027-03-28T12:00:00.000Z", "2028-04-16T12:00:00.000Z"].into_iter().collect();
         ensure!(times == expected, "{times}");
         let lines = cli::run_without_cluster(&next).await?.expect_success()?;
         ensure!(lines.lines().count() == 3, "one time per line: {lines}");
@@ -156,13 +128,7 @@ fn find(folder: &std::path::Path, name: &str) -> Option<std::path::PathBuf> {
         .ok()?
         .flatten()
         .map(|entry| entry.path())
-        .find_map(|path| {
-            if path.is_dir() {
-                find(&path, name)
-            } else {
-                path.ends_with(name).then_some(path)
-            }
-        })
+        .find_map(|path| if path.is_dir() { find(&path, name) } else { path.ends_with(name).then_some(path) })
 }
 
 /// Returns the ledger of a task, newest first: fact, reason and count.
@@ -187,10 +153,7 @@ fn ledger_due_times(ledger: &Value, step_ms: i64) -> Result<Vec<i64>> {
         let first = tasks::parse_rfc3339_ms(text(line, "scheduled_at")?)?;
         let count = line["count"].as_i64().context("a number")?;
         if let Some(last) = line["last"].as_str() {
-            ensure!(
-                tasks::parse_rfc3339_ms(last)? == first + (count - 1) * step_ms,
-                "{line}"
-            );
+            ensure!(tasks::parse_rfc3339_ms(last)? == first + (count - 1) * step_ms, "{line}");
         }
         told.extend((0..count).map(|n| first + n * step_ms));
     }
@@ -203,10 +166,7 @@ async fn read_frequent_task_ledger(cluster: &Cluster) -> Result<Value> {
 }
 
 fn check_ledger_has_fact(ledger: &Value, fact: &str) -> Result<()> {
-    ensure!(
-        rows(ledger)?.iter().any(|line| line["fact"] == fact),
-        "no {fact}: {ledger}"
-    );
+    ensure!(rows(ledger)?.iter().any(|line| line["fact"] == fact), "no {fact}: {ledger}");
     Ok(())
 }
 
@@ -239,18 +199,9 @@ fn every_occurrence_has_one_ledger_line() {
         .await?;
         let ledger = read_frequent_task_ledger(cluster).await?;
         let told = ledger_due_times(&ledger, STEP_MS)?;
-        ensure!(
-            told.windows(2).all(|pair| pair[1] == pair[0] + STEP_MS),
-            "expected each occurrence once: {ledger}"
-        );
-        let ran = rows(&ledger)?
-            .iter()
-            .find(|line| line["fact"] == "ran")
-            .context("one ran")?;
-        ensure!(
-            ran["state"] == "FINISHED" && ran["late_ms"].is_number() && text(ran, "run")?.contains(':'),
-            "{ran}"
-        );
+        ensure!(told.windows(2).all(|pair| pair[1] == pair[0] + STEP_MS), "expected each occurrence once: {ledger}");
+        let ran = rows(&ledger)?.iter().find(|line| line["fact"] == "ran").context("one ran")?;
+        ensure!(ran["state"] == "FINISHED" && ran["late_ms"].is_number() && text(ran, "run")?.contains(':'), "{ran}");
         let table = cluster.cli_ok(&["ledger", "often"]).await?;
         ensure!(table.starts_with("SCHEDULED") && table.contains("skipped"), "{table}");
         Ok(())
@@ -260,35 +211,14 @@ fn every_occurrence_has_one_ledger_line() {
 #[test]
 fn calendar_applies_at_once_and_leaves_one_ledger_line() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let unknown = [
-            "enqueue",
-            "--every",
-            "200ms",
-            "--calendar",
-            "holidays",
-            "--sample",
-            "ok",
-        ];
+        let unknown = ["enqueue", "--every", "200ms", "--calendar", "holidays", "--sample", "ok"];
         let refused = cluster.cli(&unknown).await?;
-        refused.expect_failure(
-            REFUSED,
-            &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"],
-        )?;
+        refused.expect_failure(REFUSED, &["--calendar: there is no calendar \"holidays\"", "schedcli calendar set"])?;
         let day = |ms: i64| rfc3339(now_ms() + ms)[..10].to_owned();
         let days = format!("{}..{}", day(-86_400_000), day(86_400_000));
         cluster.cli_ok(&["calendar", "set", "holidays", "--day", &days]).await?;
         // The calendar is closed from the first occurrence on.
-        let often = [
-            "enqueue",
-            "--name",
-            "often",
-            "--every",
-            "200ms",
-            "--overlap",
-            "allow",
-            "--calendar",
-            "holidays",
-        ];
+        let often = ["enqueue", "--name", "often", "--every", "200ms", "--overlap", "allow", "--calendar", "holidays"];
         cluster.cli_ok(&[&often[..], &["--sample", "ok"]].concat()).await?;
         let soon = rfc3339(now_ms() + 60_000);
         let line = ["enqueue", "--at", &soon, "--calendar", "holidays", "--sample", "ok"];
@@ -298,23 +228,15 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
             let lines = ledger(cluster, "often").await?;
             ensure!(lines.len() == 1, "{lines:?}");
             let (fact, reason, count) = &lines[0];
-            ensure!(
-                fact == "skipped" && reason == "calendar holidays" && *count >= 3,
-                "{lines:?}"
-            );
+            ensure!(fact == "skipped" && reason == "calendar holidays" && *count >= 3, "{lines:?}");
             Ok(())
         })
         .await?;
         let said = cluster.cli_ok(&["explain", "often"]).await?;
-        ensure!(
-            said.contains("closes that time until") && said.contains("the next open one"),
-            "{said}"
-        );
+        ensure!(said.contains("closes that time until") && said.contains("the next open one"), "{said}");
         let runs = cluster.json(&["runs", "often"]).await?;
         ensure!(rows(&runs)?.is_empty(), "{runs}");
-        cluster
-            .cli_fails(&["calendar", "delete", "holidays"], REFUSED, &["in use by task 1"])
-            .await?;
+        cluster.cli_fails(&["calendar", "delete", "holidays"], REFUSED, &["in use by task 1"]).await?;
         // After the calendar opens, the next occurrence runs, whatever was planned before. This also holds after a change of leader.
         cluster.cli_ok(&["calendar", "set", "holidays"]).await?;
         eventually("a run", EVENT_TIMEOUT, async || {
@@ -331,9 +253,7 @@ fn calendar_applies_at_once_and_leaves_one_ledger_line() {
         ensure!(shown["used_by"] == serde_json::json!([1]), "{shown}");
         cluster.cli_ok(&["dequeue", "often"]).await?;
         cluster.cli_ok(&["calendar", "delete", "holidays"]).await?;
-        cluster
-            .cli_fails(&["calendar", "get", "holidays"], NOT_FOUND, &["does not exist"])
-            .await?;
+        cluster.cli_fails(&["calendar", "get", "holidays"], NOT_FOUND, &["does not exist"]).await?;
         Ok(())
     });
 }

@@ -26,16 +26,9 @@ fn any_node_accepts_and_shows_any_task() {
             let runs = cluster.json_at(index, &["runs", "report"]).await?;
             let run = &rows(&runs)?[0];
             ensure!(run["run"] == format!("{id}:1") && run["state"] == "FINISHED", "{run}");
-            for key in [
-                "scheduled_at",
-                "started_at",
-                "ended_at",
-                "late_ms",
-                "worker",
-                "attempts",
-                "exit_code",
-                "reason",
-            ] {
+            for key in
+                ["scheduled_at", "started_at", "ended_at", "late_ms", "worker", "attempts", "exit_code", "reason"]
+            {
                 ensure!(run.get(key).is_some(), "no {key} in {run}");
             }
             let table = cluster.cli_ok_at(index, &["list"]).await?;
@@ -56,15 +49,11 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
         cluster.cli_ok(&["move", &id, "--in", "200ms"]).await?;
         recorder.wait_for_starts("moved", 1, EVENT_TIMEOUT).await?;
         cluster.cli_ok(&["wait", &id, "--timeout", "10s"]).await?;
-        cluster
-            .cli_fails(&["move", &id, "--in", "1h"], REFUSED, &["FINISHED"])
-            .await?;
+        cluster.cli_fails(&["move", &id, "--in", "1h"], REFUSED, &["FINISHED"]).await?;
 
         // A paused task does not start, and shows its note.
         let argv = recorder.argv("beat");
-        cluster
-            .enqueue_command(&["--every", "1s", "--name", "beat"], &argv)
-            .await?;
+        cluster.enqueue_command(&["--every", "1s", "--name", "beat"], &argv).await?;
         recorder.wait_for_starts("beat", 2, EVENT_TIMEOUT).await?;
         cluster.cli_ok(&["pause", "beat", "--note", "month end"]).await?;
         let task = cluster.json(&["get", "beat"]).await?;
@@ -74,10 +63,7 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
         let argv = recorder.argv("marker");
         cluster.enqueue_command(&["--in", "2500ms"], &argv).await?;
         recorder.wait_for_starts("marker", 1, EVENT_TIMEOUT).await?;
-        ensure!(
-            recorder.starts_by_note()["beat"].len() <= paused + 1,
-            "a paused task was started"
-        );
+        ensure!(recorder.starts_by_note()["beat"].len() <= paused + 1, "a paused task was started");
         cluster.cli_ok(&["resume", "beat"]).await?;
         let seen = recorder.starts_by_note()["beat"].len();
         recorder.wait_for_starts("beat", seen + 2, EVENT_TIMEOUT).await?;
@@ -98,27 +84,11 @@ fn tasks_can_be_moved_paused_resumed_and_dequeued() {
 #[test]
 fn names_and_request_ids_prevent_duplicates() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let first = cluster
-            .enqueue(&["--in", "1h", "--name", "one", "--sample", "ok"])
-            .await?;
-        let taken = cluster
-            .cli(&["enqueue", "--in", "1h", "--name", "one", "--sample", "ok"])
-            .await?;
+        let first = cluster.enqueue(&["--in", "1h", "--name", "one", "--sample", "ok"]).await?;
+        let taken = cluster.cli(&["enqueue", "--in", "1h", "--name", "one", "--sample", "ok"]).await?;
         taken.expect_failure(REFUSED, &["one", &first.to_string()])?;
         // Names are unique only within a namespace.
-        cluster
-            .cli_ok(&[
-                "--namespace",
-                "other",
-                "enqueue",
-                "--in",
-                "1h",
-                "--name",
-                "one",
-                "--sample",
-                "ok",
-            ])
-            .await?;
+        cluster.cli_ok(&["--namespace", "other", "enqueue", "--in", "1h", "--name", "one", "--sample", "ok"]).await?;
 
         let request = ["--in", "1h", "--request-id", "order-66", "--sample", "ok"];
         let id = cluster.enqueue(&request).await?;
@@ -135,9 +105,7 @@ fn names_and_request_ids_prevent_duplicates() {
 fn runs_of_one_namespace_are_listed() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         for namespace in ["north", "south"] {
-            cluster
-                .cli_ok(&["--namespace", namespace, "enqueue", "--sample", "ok", "--wait"])
-                .await?;
+            cluster.cli_ok(&["--namespace", namespace, "enqueue", "--sample", "ok", "--wait"]).await?;
         }
         for (words, expected) in [(&["runs"][..], 2), (&["runs", "--namespace", "north"], 1)] {
             let runs = cluster.json(words).await?;
@@ -152,9 +120,7 @@ fn lists_respect_their_limit() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let mut file = String::new();
         for number in 0..250 {
-            file.push_str(&format!(
-                "- {{name: t{number}, schedule: {{in: 1h}}, action: {{sample: ok}}}}\n"
-            ));
+            file.push_str(&format!("- {{name: t{number}, schedule: {{in: 1h}}, action: {{sample: ok}}}}\n"));
         }
         std::fs::write(cluster.file("tasks.yaml"), file)?;
         let path = cluster.file("tasks.yaml").display().to_string();

@@ -69,9 +69,7 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
             true
         })
         .await?;
-        let tasks: Vec<_> = (0..TASKS)
-            .map(|_| serde_json::json!({ "action": { "sample": "ok" } }))
-            .collect();
+        let tasks: Vec<_> = (0..TASKS).map(|_| serde_json::json!({ "action": { "sample": "ok" } })).collect();
         let body = Value::from(tasks).to_string();
         cluster.nodes[0].http(("POST", "/v1/batch"), &[], &body).await?.json()?;
         let (mut ids, mut ended) = (BTreeSet::new(), BTreeSet::new());
@@ -103,17 +101,12 @@ fn a_watcher_that_changes_nodes_misses_nothing_and_sees_nothing_twice() {
         let mut all = BTreeSet::new();
         let (first, _) = *ids.first().context("no events")?;
         let (before, newest) = ((first - 1).to_string(), last.clone());
-        watch(
-            &cluster.nodes[1],
-            admin,
-            (WATCH_ALL_PATH, Some(&before)),
-            |(name, id, _)| {
-                if name != BOOKMARK {
-                    all.extend(parse_event_id(id));
-                }
-                *id == newest
-            },
-        )
+        watch(&cluster.nodes[1], admin, (WATCH_ALL_PATH, Some(&before)), |(name, id, _)| {
+            if name != BOOKMARK {
+                all.extend(parse_event_id(id));
+            }
+            *id == newest
+        })
         .await?;
         ensure!(all.is_superset(&ids), "{:?}", ids.difference(&all).next());
         let missed: Vec<_> = all.difference(&ids).collect();

@@ -24,9 +24,7 @@ impl Drop for RunningWorker {
 }
 
 fn worker(cluster: &Cluster, queue: &str, name: &str) -> Worker {
-    keys::worker(queue, cluster.endpoints(), cluster.keys.admin())
-        .name(name)
-        .slots(4)
+    keys::worker(queue, cluster.endpoints(), cluster.keys.admin()).name(name).slots(4)
 }
 
 /// Job handler that does what the payload says.
@@ -57,9 +55,7 @@ fn start(worker: Worker) -> RunningWorker {
 
 async fn enqueue(cluster: &Cluster, order: &Value, flags: &[&str]) -> Result<u64> {
     let payload = order.to_string();
-    cluster
-        .enqueue(&[&["--queue", "images", "--payload", &payload], flags].concat())
-        .await
+    cluster.enqueue(&[&["--queue", "images", "--payload", &payload], flags].concat()).await
 }
 
 /// Waits until the first run of a task is in a state, and returns it.
@@ -75,29 +71,16 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         wait_for_first_run(cluster, plain, "FINISHED").await?;
         let run = format!("{waiting}:1");
         let shown = cluster.json(&["get", &run]).await?;
-        ensure!(
-            shown["state"] == "PENDING",
-            "the nodes' own workers leave it alone: {shown}"
-        );
-        ensure!(
-            text(&shown, "reason")? == "waiting for a worker of queue images",
-            "{shown}"
-        );
+        ensure!(shown["state"] == "PENDING", "the nodes' own workers leave it alone: {shown}");
+        ensure!(text(&shown, "reason")? == "waiting for a worker of queue images", "{shown}");
         // A node is ready before its own worker is connected, so wait for all three.
-        wait_for_explanation(
-            cluster,
-            &run,
-            "a worker of queue images: none of the connected workers (3) matches",
-        )
-        .await?;
+        wait_for_explanation(cluster, &run, "a worker of queue images: none of the connected workers (3) matches")
+            .await?;
 
         let _worker = start(worker(cluster, "images", "sdk-1"));
         let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(shown["worker"] == "sdk-1" && shown["queue"] == "images", "{shown}");
-        ensure!(
-            shown["result"] == json!({"attempt": 1, "echo": {"width": 640}}),
-            "{shown}"
-        );
+        ensure!(shown["result"] == json!({"attempt": 1, "echo": {"width": 640}}), "{shown}");
         // A worker of a queue takes no other runs.
         let plain = cluster.enqueue(&["--sample", "ok"]).await?;
         let shown = wait_for_first_run(cluster, plain, "FINISHED").await?;
@@ -130,10 +113,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         let run = format!("{id}:1");
         for node in 0..3 {
             eventually("progress is shown", EVENT_TIMEOUT, async || {
-                for asked in [
-                    &["-o", "json", "get", &run][..],
-                    &["-o", "json", "runs", &id.to_string()],
-                ] {
+                for asked in [&["-o", "json", "get", &run][..], &["-o", "json", "runs", &id.to_string()]] {
                     let shown = cluster.cli_at(node, asked).await?.json()?;
                     let shown = shown.get(0).unwrap_or(&shown);
                     let progress = &shown["progress"];
@@ -149,10 +129,7 @@ fn queued_runs_wait_for_a_worker_of_their_queue() {
         ensure!(logs == "40 % waiting\n", "{logs:?}");
         cluster.cli_ok(&["cancel", &run]).await?;
         let shown = cluster.wait_for_state(&run, "TERMINATED", EVENT_TIMEOUT).await?;
-        ensure!(
-            text(&shown, "output_tail")? == "40 % waiting\nstopped: cancelled\n",
-            "{shown}"
-        );
+        ensure!(text(&shown, "output_tail")? == "40 % waiting\nstopped: cancelled\n", "{shown}");
         ensure!(shown["progress"].is_null(), "{shown}");
         Ok(())
     });
@@ -186,19 +163,13 @@ fn job_continues_across_a_change_of_leader() {
         let run = format!("{id}:1");
         eventually("the new leader knows how far it is", EVENT_TIMEOUT, async || {
             let shown = cluster.json(&["get", &run]).await?;
-            ensure!(
-                shown["state"] == "RUNNING" && shown["progress"]["percent"] == 10,
-                "{shown}"
-            );
+            ensure!(shown["state"] == "RUNNING" && shown["progress"]["percent"] == 10, "{shown}");
             Ok(())
         })
         .await?;
         finish.notify_one();
         let shown = cluster.wait_for_state(&run, "FINISHED", EVENT_TIMEOUT).await?;
-        ensure!(
-            shown["attempts"] == 1 && shown["losses"] == 0 && shown["stale_reports"] == 0,
-            "{shown}"
-        );
+        ensure!(shown["attempts"] == 1 && shown["losses"] == 0 && shown["stale_reports"] == 0, "{shown}");
         ensure!(begun.try_recv().is_err(), "it began once");
         Ok(())
     });
@@ -229,18 +200,10 @@ fn run_of_a_dead_worker_restarts_on_another_promptly() {
         let _second = start("sdk-2");
         drop(first);
         let killed = Instant::now();
-        ensure!(
-            timeout(2 * FAILOVER_TIME_MAX, begun.recv())
-                .await
-                .context("no worker took it over")?
-                == Some(2)
-        );
+        ensure!(timeout(2 * FAILOVER_TIME_MAX, begun.recv()).await.context("no worker took it over")? == Some(2));
         check_delay("start on another worker", killed.elapsed(), FAILOVER_TIME_MAX)?;
         let shown = wait_for_first_run(cluster, id, "FINISHED").await?;
-        ensure!(
-            shown["worker"] == "sdk-2" && shown["losses"] == 1 && shown["attempts"] == 2,
-            "{shown}"
-        );
+        ensure!(shown["worker"] == "sdk-2" && shown["losses"] == 1 && shown["attempts"] == 2, "{shown}");
         Ok(())
     });
 }

@@ -42,12 +42,7 @@ fn run_engine_scenario(name: &'static str) {
         let proxy = Proxy::start(engine.folder().join("proxy.sock"), engine.socket.clone())?;
         let out = cluster.file("out");
         std::fs::create_dir(&out)?;
-        let mut place = Fixture {
-            cluster,
-            engine,
-            proxy,
-            out,
-        };
+        let mut place = Fixture { cluster, engine, proxy, out };
         let mut worker = place.start_worker("a1")?;
         place.check_outcomes().await.context("outcomes")?;
         place.check_results().await.context("results")?;
@@ -118,21 +113,14 @@ impl Fixture<'_> {
     }
 
     async fn check_outcomes(&self) -> Result<()> {
-        let task = self
-            .enqueue(
-                "good",
-                "echo out; echo err >&2; test \"$DB\" = prod",
-                &["--env", "DB=prod"],
-            )
-            .await?;
+        let task = self.enqueue("good", "echo out; echo err >&2; test \"$DB\" = prod", &["--env", "DB=prod"]).await?;
         let run = self.wait_for_run_end(task).await?;
         ensure!(run["state"] == "FINISHED", "{run}");
         let log = self.cluster.cli_ok(&["logs", &task.to_string()]).await?;
         ensure!(log == "out\nerr\n" || log == "err\nout\n", "{log:?}");
-        for (name, script, limit, reason) in [
-            ("bad", "exit 3", "none", "exit code 3"),
-            ("long", "sleep 60", "2s", "2s"),
-        ] {
+        for (name, script, limit, reason) in
+            [("bad", "exit 3", "none", "exit code 3"), ("long", "sleep 60", "2s", "2s")]
+        {
             let task = self.enqueue(name, script, &["--time-limit", limit]).await?;
             let run = self.wait_for_run_end(task).await?;
             let found = run["reason"].as_str().unwrap_or_default();

@@ -51,11 +51,7 @@ async fn the_manifests_are_generated_from_the_chart() -> Result<()> {
     let mut generate = Command::new(manifests.join("generate.sh"));
     generate.arg(new.path());
     run(generate, COMMAND_LIMIT).await?;
-    for file in [
-        "nodes.yaml",
-        "workers/deployment.yaml",
-        "workers/autoscaling/autoscaler.yaml",
-    ] {
+    for file in ["nodes.yaml", "workers/deployment.yaml", "workers/autoscaling/autoscaler.yaml"] {
         let is_current = std::fs::read(manifests.join(file))? == std::fs::read(new.path().join(file))?;
         assert!(is_current, "{file} is out of date: run deploy/kubernetes/generate.sh");
     }
@@ -68,8 +64,7 @@ async fn kubernetes_and_the_programs_accept_every_option() -> Result<()> {
         return skip_test(HELM_MISSING_MESSAGE);
     };
     let mut lint = Command::new(helm);
-    lint.args(["lint", "--strict"])
-        .arg(binaries::repository().join("deploy/helm"));
+    lint.args(["lint", "--strict"]).arg(binaries::repository().join("deploy/helm"));
     run(lint, COMMAND_LIMIT).await?;
 
     let validator = schema_validator().await?;
@@ -99,29 +94,14 @@ async fn workers_that_are_not_root_never_have_both_commands_and_the_cluster_key(
     }
     for (values, secret, actions) in [
         ("workers: {runAsRoot: false}", "sched-key", Some("http,mail,sample")),
-        (
-            "{keySecret: key, workers: {runAsRoot: false}}",
-            "key",
-            Some("http,mail,sample"),
-        ),
-        (
-            "{keySecret: key, workers: {runAsRoot: false, tokenSecret: token}}",
-            "token",
-            None,
-        ),
+        ("{keySecret: key, workers: {runAsRoot: false}}", "key", Some("http,mail,sample")),
+        ("{keySecret: key, workers: {runAsRoot: false, tokenSecret: token}}", "token", None),
     ] {
         let objects = render_chart(values).await?;
         let workers = &objects["Deployment/sched-worker"];
-        assert_eq!(
-            text_at(workers, "/spec/template/spec/volumes/0/secret/secretName")?,
-            secret
-        );
+        assert_eq!(text_at(workers, "/spec/template/spec/volumes/0/secret/secretName")?, secret);
         let variables = environment(workers)?;
-        assert_eq!(
-            variables.get("SCHED_ALLOW_ACTIONS").map(String::as_str),
-            actions,
-            "{values}"
-        );
+        assert_eq!(variables.get("SCHED_ALLOW_ACTIONS").map(String::as_str), actions, "{values}");
     }
     let refusal = render_chart("workers: {runAsRoot: false, settings: {allow_actions: [http, command]}}").await;
     assert!(refusal.is_err_and(|error| format!("{error:#}").contains("could read the cluster key")));

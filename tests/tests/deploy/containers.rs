@@ -44,10 +44,7 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
         eventually(&format!("{wanted} nodes reachable"), CLUSTER_LIMIT, async || {
             let status = compose.schedcli(&["status"]).await?;
             let nodes = list_at(&status, "/nodes")?;
-            let up = nodes
-                .iter()
-                .filter(|node| node.get("reachable") == Some(&Value::Bool(true)))
-                .count();
+            let up = nodes.iter().filter(|node| node.get("reachable") == Some(&Value::Bool(true))).count();
             if up != wanted {
                 bail!("{up} reachable in {status}");
             }
@@ -92,9 +89,7 @@ async fn kill_leader_and_check_tasks(compose: &Compose<'_>) -> Result<()> {
     // On SIGTERM, the leader exits successfully.
     let container = compose.container(&new_leader).await?;
     compose.docker(&["stop", "--time", "30", &container]).await?;
-    let exit = compose
-        .docker(&["inspect", "--format", "{{.State.ExitCode}}", &container])
-        .await?;
+    let exit = compose.docker(&["inspect", "--format", "{{.State.ExitCode}}", &container]).await?;
     assert_eq!(exit.trim(), "0", "the leader did not end cleanly on SIGTERM");
     wait_until_finished(compose, &enqueue(compose, &["--in", "1s", "--sample", "ok"]).await?).await
 }
@@ -137,27 +132,17 @@ async fn wait_until_finished(compose: &Compose<'_>, id: &str) -> Result<()> {
 /// Returns the number of successful runs of a task.
 async fn count_finished_runs(compose: &Compose<'_>, id: &str) -> Result<usize> {
     let runs = compose.schedcli(&["runs", id, "--limit", "1000"]).await?;
-    let list = runs
-        .as_array()
-        .or_else(|| runs.get("runs")?.as_array())
-        .context("runs is not a list")?;
-    Ok(list
-        .iter()
-        .filter(|run| run.get("state").and_then(Value::as_str) == Some("FINISHED"))
-        .count())
+    let list = runs.as_array().or_else(|| runs.get("runs")?.as_array()).context("runs is not a list")?;
+    Ok(list.iter().filter(|run| run.get("state").and_then(Value::as_str) == Some("FINISHED")).count())
 }
 
 /// Returns the leader's compose service, whose name is the host of its advertised address.
 fn service_of_leader(status: &Value) -> Result<String> {
     let leader = value_at(status, "/leader")?;
     let nodes = list_at(status, "/nodes")?;
-    let node = nodes
-        .iter()
-        .find(|node| node.get("id") == Some(leader))
-        .with_context(|| format!("no leader in {status}"))?;
+    let node =
+        nodes.iter().find(|node| node.get("id") == Some(leader)).with_context(|| format!("no leader in {status}"))?;
     let address = text_at(node, "/client_address")?;
-    let (host, _) = address
-        .split_once(':')
-        .with_context(|| format!("no port in {address}"))?;
+    let (host, _) = address.split_once(':').with_context(|| format!("no port in {address}"))?;
     Ok(host.to_owned())
 }

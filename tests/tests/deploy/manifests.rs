@@ -41,10 +41,7 @@ async fn kubernetes_accepts_the_manifests() -> Result<()> {
     // Test the validator itself: it must reject a misspelt field.
     let misspelt = rendered.replace("replicas:", "replicsa:");
     let refusal = validate(&validator, KUBERNETES_RELEASES[0], &misspelt).await;
-    assert!(
-        refusal.is_err_and(|error| format!("{error:#}").contains("replicsa")),
-        "a misspelt field was accepted"
-    );
+    assert!(refusal.is_err_and(|error| format!("{error:#}").contains("replicsa")), "a misspelt field was accepted");
     Ok(())
 }
 
@@ -109,10 +106,7 @@ async fn only_workers_are_root_and_their_key_is_private() -> Result<()> {
     assert!(workers.pointer("/securityContext/fsGroup").is_none());
     // Commands could replace a data folder inside the volume.
     let volume = text_at(workers, "/containers/0/volumeMounts/0/mountPath")?;
-    assert_eq!(
-        environment(&objects["Deployment/sched-worker"])?["SCHED_DATA_DIR"],
-        volume
-    );
+    assert_eq!(environment(&objects["Deployment/sched-worker"])?["SCHED_DATA_DIR"], volume);
 
     assert!(compose_nodes()?.values().all(|node| node.get("user").is_none()));
     let worker = compose_worker()?;
@@ -162,24 +156,14 @@ async fn image_compose_file_and_manifests_match() -> Result<()> {
     assert!(dockerfile.contains("install -d -o sched -g sched -m 0750 /var/lib/sched"));
 
     let services = compose_nodes()?;
-    let members: Vec<_> = services
-        .keys()
-        .map(|name| format!("{name}:{}", ports["peer"]))
-        .collect();
+    let members: Vec<_> = services.keys().map(|name| format!("{name}:{}", ports["peer"])).collect();
     for (name, service) in &services {
         let of = |key: &str| text_at(service, &format!("/environment/{key}"));
-        assert_eq!(
-            of("SCHED_INITIAL_CLUSTER")?,
-            members.join(","),
-            "every member gets the same full list"
-        );
+        assert_eq!(of("SCHED_INITIAL_CLUSTER")?, members.join(","), "every member gets the same full list");
         assert_eq!(of("SCHED_ADVERTISE")?, format!("{name}:{}", ports["client"]));
         assert_eq!(of("SCHED_PEER_ADVERTISE")?, format!("{name}:{}", ports["peer"]));
         let published = text_at(service, "/ports/0")?;
-        assert!(
-            published.starts_with("127.0.0.1:"),
-            "{name} publishes {published} beyond this machine"
-        );
+        assert!(published.starts_with("127.0.0.1:"), "{name} publishes {published} beyond this machine");
         assert!(published.ends_with(&format!(":{}", ports["client"])));
         assert_eq!(text_at(service, "/volumes/0")?, format!("{name}:/var/lib/sched"));
         assert_eq!(text_at(service, "/volumes/1")?, "key:/etc/sched:ro");
@@ -193,10 +177,7 @@ async fn only_dedicated_workers_may_create_kubernetes_jobs() -> Result<()> {
     let objects = objects().await?;
     let workers = job_workers()?;
     let variables = environment(&workers)?;
-    assert_eq!(
-        variables["SCHED_ALLOW_ACTIONS"], "kubernetes",
-        "commands could read the token"
-    );
+    assert_eq!(variables["SCHED_ALLOW_ACTIONS"], "kubernetes", "commands could read the token");
     let account = text_at(&workers, "/spec/template/spec/serviceAccountName")?;
     assert!(objects.contains_key(&format!("ServiceAccount/{account}")));
     let binding = &objects["RoleBinding/sched-jobs"];
@@ -220,10 +201,8 @@ async fn systemd_accepts_the_units() -> Result<()> {
     let folder = tempfile::tempdir()?;
     for program in ["schednode", "schedworker"] {
         let name = format!("{program}.service");
-        let unit = read(&format!("deploy/systemd/{name}"))?.replace(
-            &format!("ExecStart={program}"),
-            &format!("ExecStart={}", binaries::path(program)?.display()),
-        );
+        let unit = read(&format!("deploy/systemd/{name}"))?
+            .replace(&format!("ExecStart={program}"), &format!("ExecStart={}", binaries::path(program)?.display()));
         let path = folder.path().join(name);
         std::fs::write(&path, unit)?;
         let mut command = Command::new("systemd-analyze");
@@ -243,16 +222,12 @@ pub(crate) async fn check_settings_accepted(
     // Kubernetes sets these.
     variables.retain(|name, _| !name.starts_with("POD_"));
     for value in variables.values_mut() {
-        *value = value
-            .replace("$(POD_NAME)", "sched-0")
-            .replace("$(POD_NAMESPACE)", "sched");
+        *value = value.replace("$(POD_NAME)", "sched-0").replace("$(POD_NAMESPACE)", "sched");
     }
     let config = effective_config(&variables, program, show).await?;
     for (name, value) in &variables {
         let setting = name.trim_start_matches("SCHED_").to_lowercase();
-        let found = config
-            .get(&setting)
-            .with_context(|| format!("{file}: {name} is not a setting: {config}"))?;
+        let found = config.get(&setting).with_context(|| format!("{file}: {name} is not a setting: {config}"))?;
         assert_eq!(&format_env_value(found), value, "{file}: {name}");
     }
     Ok(())
@@ -276,9 +251,7 @@ fn format_env_value(setting: &Value) -> String {
 
 /// Returns the `NAME=VALUE` lines.
 fn assignments<'a>(lines: impl Iterator<Item = &'a str>) -> impl Iterator<Item = (String, String)> {
-    let pairs = lines
-        .filter(|line| !line.starts_with('#'))
-        .filter_map(|line| line.split_once('='));
+    let pairs = lines.filter(|line| !line.starts_with('#')).filter_map(|line| line.split_once('='));
     pairs.map(|(name, value)| (name.to_owned(), value.to_owned()))
 }
 
@@ -358,9 +331,7 @@ fn compose_nodes() -> Result<BTreeMap<String, Value>> {
 }
 
 fn compose_worker() -> Result<Value> {
-    compose_services()?
-        .remove("worker")
-        .context("compose.yaml has no worker")
+    compose_services()?.remove("worker").context("compose.yaml has no worker")
 }
 
 fn compose_environment(service: &Value) -> Result<BTreeMap<String, String>> {
@@ -384,14 +355,7 @@ pub(crate) async fn schema_validator() -> Result<PathBuf> {
     run(command, INSTALL_LIMIT).await?;
     let mut command = Command::new(folder.join("bin/python"));
     command
-        .args([
-            "-m",
-            "pip",
-            "install",
-            "--quiet",
-            "--disable-pip-version-check",
-            "--requirement",
-        ])
+        .args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--requirement"])
         .arg(binaries::repository().join("tests/tests/deploy/requirements.txt"));
     run(command, INSTALL_LIMIT).await?;
     Ok(program)
@@ -402,8 +366,6 @@ pub(crate) async fn validate(validator: &PathBuf, release: &str, manifests: &str
     let file = tempfile::Builder::new().suffix(".yaml").tempfile()?;
     std::fs::write(file.path(), manifests)?;
     let mut command = Command::new(validator);
-    command
-        .args(["--strict", "--kubernetes-version", release])
-        .arg(file.path());
+    command.args(["--strict", "--kubernetes-version", release]).arg(file.path());
     run(command, COMMAND_LIMIT).await.map(drop)
 }

@@ -63,10 +63,7 @@ fn each_alert_has_a_test_and_a_section_in_the_runbook() -> Result<()> {
         };
         let link = text_at(rule, "/annotations/runbook")?;
         assert_eq!(link, format!("docs/runbook.md#{}", alert.to_lowercase()));
-        assert!(
-            tests.contains(&format!("alertname: {alert}\n")),
-            "{alert} has no test in rules-test.yaml"
-        );
+        assert!(tests.contains(&format!("alertname: {alert}\n")), "{alert} has no test in rules-test.yaml");
         alerts.insert(alert);
     }
     assert_eq!(alerts, sections, "alerts, and sections of the runbook");
@@ -143,12 +140,7 @@ fn queries() -> Result<Vec<String>> {
     let mut queries = Vec::new();
     for panel in list_at(&dashboard, "/panels")? {
         // Rows have none.
-        for target in value_at(panel, "/targets")
-            .ok()
-            .and_then(Value::as_array)
-            .into_iter()
-            .flatten()
-        {
+        for target in value_at(panel, "/targets").ok().and_then(Value::as_array).into_iter().flatten() {
             queries.push(text_at(target, "/expr")?.to_owned());
         }
     }

@@ -85,11 +85,7 @@ impl Drop for Sandbox {
             // `tail --pid` returns when the process has ended, `timeout` if it has not.
             let wait = "--foreground --kill-after=1".split(' ');
             let wait = wait.chain([patience, "tail", "--pid", &pid, "-f", "/dev/null"]);
-            if std::process::Command::new("timeout")
-                .args(wait)
-                .status()
-                .is_ok_and(|status| status.success())
-            {
+            if std::process::Command::new("timeout").args(wait).status().is_ok_and(|status| status.success()) {
                 break;
             }
         }
@@ -116,10 +112,7 @@ pub(crate) async fn build_debian_archive() -> Result<PathBuf> {
 
 fn archive() -> Result<PathBuf> {
     let release = std::fs::read_to_string("/etc/os-release").context("/etc/os-release")?;
-    let codename = release
-        .lines()
-        .find_map(|line| line.strip_prefix("VERSION_CODENAME="))
-        .unwrap_or("unknown");
+    let codename = release.lines().find_map(|line| line.strip_prefix("VERSION_CODENAME=")).unwrap_or("unknown");
     Ok(binaries::repository().join(format!(
         ".tools/base-{}-{}.tar",
         codename.trim_matches('"'),

@@ -44,18 +44,12 @@ pub(crate) async fn run(mut command: Command, limit: Duration) -> Result<String>
     let line = format!("{:?}", command.as_std());
     command.kill_on_drop(true).stdin(Stdio::null());
     let output = timeout(limit, command.output()).await;
-    let output = output
-        .with_context(|| format!("{line}: no end within {limit:?}"))?
-        .with_context(|| line.clone())?;
+    let output = output.with_context(|| format!("{line}: no end within {limit:?}"))?.with_context(|| line.clone())?;
     let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
     if output.status.success() {
         return Ok(stdout);
     }
-    bail!(
-        "{line}: {}\n{stdout}{}",
-        output.status,
-        String::from_utf8_lossy(&output.stderr)
-    )
+    bail!("{line}: {}\n{stdout}{}", output.status, String::from_utf8_lossy(&output.stderr))
 }
 
 /// Like [`run`], for a command that prints one JSON document.
@@ -67,35 +61,25 @@ pub(crate) async fn run_json(command: Command, limit: Duration) -> Result<Value>
 
 /// Returns the value at a JSON pointer, or an error that names it.
 pub(crate) fn value_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Value> {
-    document
-        .pointer(pointer)
-        .with_context(|| format!("no {pointer} in {document}"))
+    document.pointer(pointer).with_context(|| format!("no {pointer} in {document}"))
 }
 
 /// Like [`at`], for a string.
 pub(crate) fn text_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a str> {
-    value_at(document, pointer)?
-        .as_str()
-        .with_context(|| format!("{pointer} is not a text in {document}"))
+    value_at(document, pointer)?.as_str().with_context(|| format!("{pointer} is not a text in {document}"))
 }
 
 /// Like [`at`], for a list.
 pub(crate) fn list_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a Vec<Value>> {
-    value_at(document, pointer)?
-        .as_array()
-        .with_context(|| format!("{pointer} is not a list in {document}"))
+    value_at(document, pointer)?.as_array().with_context(|| format!("{pointer} is not a list in {document}"))
 }
 
 /// Like [`at`], for a map.
 pub(crate) fn map_at<'a>(document: &'a Value, pointer: &str) -> Result<&'a serde_json::Map<String, Value>> {
-    value_at(document, pointer)?
-        .as_object()
-        .with_context(|| format!("{pointer} is not a map in {document}"))
+    value_at(document, pointer)?.as_object().with_context(|| format!("{pointer} is not a map in {document}"))
 }
 
 /// Like [`at`], for a whole number.
 pub(crate) fn number_at(document: &Value, pointer: &str) -> Result<u64> {
-    value_at(document, pointer)?
-        .as_u64()
-        .with_context(|| format!("{pointer} is not a number in {document}"))
+    value_at(document, pointer)?.as_u64().with_context(|| format!("{pointer} is not a number in {document}"))
 }

@@ -25,11 +25,9 @@ fn frozen_leader_is_replaced_and_follows_after_waking() {
         let since = Instant::now();
         // Tasks must start under another leader for longer than the lease.
         let goal = since + FREEZE_TIME;
-        let heard = recorder.wait_until(
-            "tasks start without the frozen node",
-            EVENT_TIMEOUT + FREEZE_TIME,
-            |starts| starts.last().is_some_and(|start| start.heard > goal).then_some(()),
-        );
+        let heard = recorder.wait_until("tasks start without the frozen node", EVENT_TIMEOUT + FREEZE_TIME, |starts| {
+            starts.last().is_some_and(|start| start.heard > goal).then_some(())
+        });
         heard.await?;
         cluster.sigcont(frozen)?;
         wait_for_newer_term(cluster, frozen, term).await?;
@@ -41,11 +39,7 @@ fn frozen_leader_is_replaced_and_follows_after_waking() {
             let (_, earlier) = run.attempts.split_last().context("a run that was tried has attempts")?;
             for attempt in earlier {
                 let excused = [AttemptEnd::Refused, AttemptEnd::Snoozed].contains(&attempt.ended());
-                ensure!(
-                    excused || attempt.worker == name,
-                    "task {number}: {} was not frozen: {run:?}",
-                    attempt.worker
-                );
+                ensure!(excused || attempt.worker == name, "task {number}: {} was not frozen: {run:?}", attempt.worker);
             }
         }
         println!(
@@ -85,10 +79,7 @@ fn acknowledged_tasks_survive_the_death_of_all_nodes() {
         let accepted = feed.stop().await?;
         let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
         account.check_all_started()?;
-        println!(
-            "all nodes killed twice: {} tasks acknowledged, all started",
-            accepted.len()
-        );
+        println!("all nodes killed twice: {} tasks acknowledged, all started", accepted.len());
         Ok(())
     });
 }

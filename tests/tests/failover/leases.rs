@@ -33,10 +33,7 @@ struct Commands {
 
 impl Commands {
     async fn new(cluster: &Cluster) -> Result<Self> {
-        Ok(Self {
-            recorder: Recorder::new(cluster.file("starts"))?,
-            hook: Hook::start().await?,
-        })
+        Ok(Self { recorder: Recorder::new(cluster.file("starts"))?, hook: Hook::start().await? })
     }
 
     /// Starts a command, and returns its first run.
@@ -49,12 +46,7 @@ impl Commands {
         }
         line.extend(flags);
         cluster.enqueue_command(&line, &argv).await?;
-        Ok(self
-            .recorder
-            .wait_for_starts(name, 1, 3 * EVENT_TIMEOUT)
-            .await?
-            .remove(0)
-            .run)
+        Ok(self.recorder.wait_for_starts(name, 1, 3 * EVENT_TIMEOUT).await?.remove(0).run)
     }
 
     /// Lets the commands end, and checks that nothing has happened to their runs.
@@ -113,16 +105,9 @@ fn the_runs_of_a_dead_machine_are_lost_or_start_elsewhere_after_their_leases() {
         let after = died.elapsed();
         ensure!(after + LAST_CONTACT_AGE_MAX >= lease, "after {after:?}");
         // The message waits for further problems.
-        let told = commands
-            .hook
-            .wait_for_problem("opened failing:1", 2 * EVENT_TIMEOUT)
-            .await?;
+        let told = commands.hook.wait_for_problem("opened failing:1", 2 * EVENT_TIMEOUT).await?;
         ensure!(told.body.to_string().contains("once was lost"), "{told:?}");
-        let second = commands
-            .recorder
-            .wait_for_starts("again", 2, EVENT_TIMEOUT)
-            .await?
-            .remove(1);
+        let second = commands.recorder.wait_for_starts("again", 2, EVENT_TIMEOUT).await?.remove(1);
         let after = second.heard - died;
         ensure!(after + LAST_CONTACT_AGE_MAX >= lease, "after {after:?}");
         println!("lease of {lease:?}: started elsewhere after {after:?}");
@@ -142,10 +127,7 @@ fn recurring_task_misses_at_most_one_occurrence_after_machine_death() {
         let period = Duration::from_secs(if uses_default_leases() { 60 } else { 20 });
         let mut dead = worker(cluster, "a1")?;
         let recorder = Recorder::new(cluster.file("starts"))?;
-        let (every, argv) = (
-            format!("{}s", period.as_secs()),
-            recorder.argv_with_script("due", "exec sleep 100"),
-        );
+        let (every, argv) = (format!("{}s", period.as_secs()), recorder.argv_with_script("due", "exec sleep 100"));
         let task = cluster.enqueue_command(&["--every", &every], &argv).await?;
         recorder.wait_for_starts("due", 1, period + EVENT_TIMEOUT).await?;
         dead.kill_machine(cluster).await?;
@@ -198,10 +180,7 @@ fn worker_returning_within_its_lease_keeps_runs_and_receives_cancels() {
         let listed = cluster.cli_ok(&["runs", "--state", "running"]).await?;
         ensure!(listed.contains("no contact with worker a1"), "{listed}");
         let workers = cluster.json(&["workers"]).await?;
-        ensure!(
-            workers[0]["state"] == "DISCONNECTED" && workers[0]["running"] == 3,
-            "{workers}"
-        );
+        ensure!(workers[0]["state"] == "DISCONNECTED" && workers[0]["running"] == 3, "{workers}");
         cluster.cli_ok(&["cancel", &cancelled]).await?;
         tokio::time::sleep_until(back).await;
         worker.signal(Signal::CONT)?;

@@ -14,10 +14,7 @@ fn without_quorum_nodes_stay_live_and_calls_fail_promptly() {
         let recorder = Recorder::new(cluster.file("starts"))?;
         let survivor = cluster.leader().await?;
         // Accepted by three nodes, due when only one is left.
-        let due = tasks::task(
-            tasks::schedule_at(tasks::now_ms() + 4000),
-            tasks::command(recorder.argv("due")),
-        );
+        let due = tasks::task(tasks::schedule_at(tasks::now_ms() + 4000), tasks::command(recorder.argv("due")));
         cluster.client()?.submit(tasks::submission(due)?).await?;
         let others: Vec<usize> = (0..3).filter(|index| *index != survivor).collect();
         for other in &others {
@@ -26,22 +23,14 @@ fn without_quorum_nodes_stay_live_and_calls_fail_promptly() {
 
         let endpoints = cluster.endpoints();
         let parts: Vec<&str> = endpoints.iter().map(String::as_str).collect();
-        for arguments in [
-            &["enqueue", "--in", "1h", "--sample", "ok"][..],
-            &["list"],
-            &["get", "1"],
-            &["shutdown"],
-        ] {
+        for arguments in [&["enqueue", "--in", "1h", "--sample", "ok"][..], &["list"], &["get", "1"], &["shutdown"]] {
             let start = Instant::now();
             cluster.cli_fails(arguments, UNREACHABLE, &parts).await?;
             check_delay(arguments[0], start.elapsed(), ANSWER_LIMIT)?;
         }
 
         let node = &cluster.nodes[survivor];
-        ensure!(
-            http::get(&node.client, "/livez").await?.0 == 200,
-            "liveness needs no quorum"
-        );
+        ensure!(http::get(&node.client, "/livez").await?.0 == 200, "liveness needs no quorum");
         eventually("readiness needs a leader", Duration::from_secs(15), async || {
             let (status, body) = http::get(&node.client, "/readyz").await?;
             ensure!(status == 503, "{status}: {body}");
@@ -53,10 +42,7 @@ fn without_quorum_nodes_stay_live_and_calls_fail_promptly() {
         let shown = cluster.cli_at(survivor, &["--output", "json", "status"]).await?;
         ensure!(shown.code == 1, "expected exit code 1: {shown}");
         let shown: serde_json::Value = serde_json::from_str(&shown.stdout)?;
-        ensure!(
-            shown["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3),
-            "status without a quorum: {shown}"
-        );
+        ensure!(shown["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3), "status without a quorum: {shown}");
 
         ensure!(recorder.starts().is_empty(), "something was started without a quorum");
         cluster.start(others[0])?;

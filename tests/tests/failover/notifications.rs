@@ -12,41 +12,23 @@ const ALARM_LIMIT: Duration = Duration::from_secs(90);
 
 #[test]
 fn pending_notification_is_delivered_after_leader_kill() {
-    let plan = Plan::nodes(3)
-        .with_option("--web-url", "https://sched.example.org")
-        .with_option("--allow-actions", "sample");
+    let plan =
+        Plan::nodes(3).with_option("--web-url", "https://sched.example.org").with_option("--allow-actions", "sample");
     scenario(plan, Duration::from_secs(120), async |cluster| {
         let hook = Hook::start().await?;
         hook.set_accepting(false);
-        let fails = |name| {
-            [
-                "--name", name, "--tries", "1", "--notify", &hook.url, "--sample", "fail",
-            ]
-        };
+        let fails = |name| ["--name", name, "--tries", "1", "--notify", &hook.url, "--sample", "fail"];
         cluster.enqueue(&fails("first")).await?;
-        let refused = hook
-            .wait_for_notification("a first attempt", NOTIFICATION_TIMEOUT, |one| !one.accepted)
-            .await?;
-        ensure!(
-            !refused.key.is_empty() && refused.problems() == ["opened failing:1"],
-            "{refused:?}"
-        );
+        let refused = hook.wait_for_notification("a first attempt", NOTIFICATION_TIMEOUT, |one| !one.accepted).await?;
+        ensure!(!refused.key.is_empty() && refused.problems() == ["opened failing:1"], "{refused:?}");
         cluster.kill_leader().await?;
         hook.set_accepting(true);
-        let taken = hook
-            .wait_for_notification("an accepted attempt", NOTIFICATION_TIMEOUT, |one| one.accepted)
-            .await?;
-        ensure!(
-            (&taken.key, &taken.body) == (&refused.key, &refused.body),
-            "{refused:?}, then {taken:?}"
-        );
+        let taken = hook.wait_for_notification("an accepted attempt", NOTIFICATION_TIMEOUT, |one| one.accepted).await?;
+        ensure!((&taken.key, &taken.body) == (&refused.key, &refused.body), "{refused:?}, then {taken:?}");
 
         // What was accepted is not sent again, and the next one is another.
         cluster.enqueue(&fails("second")).await?;
-        hook.wait_for_notification("the next notification", NOTIFICATION_TIMEOUT, |one| {
-            one.key != taken.key
-        })
-        .await?;
+        hook.wait_for_notification("the next notification", NOTIFICATION_TIMEOUT, |one| one.key != taken.key).await?;
         let all = hook.received();
         let accepted = all.iter().filter(|one| one.accepted && one.key == taken.key).count();
         ensure!(accepted == 1, "{all:?}");

@@ -30,12 +30,8 @@ enum Mishap {
     AnswerDelayed,
 }
 
-const MISHAPS: [Mishap; 4] = [
-    Mishap::RequestLost,
-    Mishap::AnswerLost,
-    Mishap::RequestRepeatedLater,
-    Mishap::AnswerDelayed,
-];
+const MISHAPS: [Mishap; 4] =
+    [Mishap::RequestLost, Mishap::AnswerLost, Mishap::RequestRepeatedLater, Mishap::AnswerDelayed];
 
 /// Passes each request to any node.
 struct Proxy {
@@ -48,31 +44,19 @@ struct Proxy {
 impl Proxy {
     async fn forward(&self, body: &str) -> Option<Value> {
         let node = &self.nodes[rand::random_range(0..self.nodes.len())];
-        let answer = http::call(
-            node,
-            Some(&self.token),
-            self.token.cluster,
-            ("POST", "/v1/poll"),
-            &[],
-            body,
-        );
+        let answer = http::call(node, Some(&self.token), self.token.cluster, ("POST", "/v1/poll"), &[], body);
         answer.await.ok()?.json().ok()
     }
 
     async fn pass(self: Arc<Self>, body: String) -> Option<Value> {
-        let mishap = MISHAPS
-            .get(rand::random_range(0..2 * MISHAPS.len()))
-            .filter(|_| !self.is_healed.load(Ordering::Relaxed));
+        let mishap =
+            MISHAPS.get(rand::random_range(0..2 * MISHAPS.len())).filter(|_| !self.is_healed.load(Ordering::Relaxed));
         let Some(mishap) = mishap else {
             return self.forward(&body).await;
         };
         *self.mishaps.lock().entry(*mishap).or_default() += 1;
         let delay = Duration::from_millis(rand::random_range(0..3000));
-        let answer = if *mishap == Mishap::RequestLost {
-            None
-        } else {
-            self.forward(&body).await
-        };
+        let answer = if *mishap == Mishap::RequestLost { None } else { self.forward(&body).await };
         match mishap {
             Mishap::RequestLost | Mishap::AnswerLost => return None,
             Mishap::AnswerDelayed => sleep(delay).await,
@@ -112,11 +96,8 @@ impl Worker {
             let sent_ms = self.clock.now_ms();
             let next_end_ms = self.end_due_handlers(sent_ms).min(sent_ms + ANSWER_MS_MAX);
             let running: Value = self.running.keys().map(|attempt| json!({"attempt": attempt})).collect();
-            let ended: Value = self
-                .ended
-                .iter()
-                .map(|(attempt, outcome)| json!({"attempt": attempt, "outcome": outcome}))
-                .collect();
+            let ended: Value =
+                self.ended.iter().map(|(attempt, outcome)| json!({"attempt": attempt, "outcome": outcome})).collect();
             let body = json!({"worker": self.name, "instance": instance, "seq": seq, "queues": ["q"], "slots": 4,
                 "running": running, "ended": ended});
             // An abandoned request continues on its way.
@@ -150,8 +131,7 @@ impl Worker {
 
     fn follow(&mut self, answer: &Value) {
         let list = |name: &str| answer[name].as_array().into_iter().flatten();
-        self.ended
-            .retain(|attempt, _| !list("recorded").any(|recorded| recorded == attempt));
+        self.ended.retain(|attempt, _| !list("recorded").any(|recorded| recorded == attempt));
         list("stop").for_each(|attempt| self.end(text(attempt)));
         for job in list("start") {
             let (attempt, started_at_ms, mut processes) =
@@ -178,31 +158,14 @@ impl Worker {
 }
 
 async fn submit(cluster: &Cluster, clock: &Clock, number: usize) -> Result<SubmittedTask> {
-    let (delivery, word) = [
-        (Delivery::AtLeastOnce, "at-least-once"),
-        (Delivery::AtMostOnce, "at-most-once"),
-    ][number % 2];
+    let (delivery, word) =
+        [(Delivery::AtLeastOnce, "at-least-once"), (Delivery::AtMostOnce, "at-most-once")][number % 2];
     let (key, asked_at_ms) = (format!("job-{number}"), clock.now_ms());
     let task = cluster
         // A key makes the job exclusive.
-        .enqueue(&[
-            "--name",
-            &key,
-            "--if-exists",
-            "keep",
-            "--queue",
-            "q",
-            "--delivery",
-            word,
-        ])
+        .enqueue(&["--name", &key, "--if-exists", "keep", "--queue", "q", "--delivery", word])
         .await?;
-    let (answer, plan) = (
-        Answer::Accepted {
-            task,
-            at_ms: clock.now_ms(),
-        },
-        checker::Plan::Times(vec![asked_at_ms]),
-    );
+    let (answer, plan) = (Answer::Accepted { task, at_ms: clock.now_ms() }, checker::Plan::Times(vec![asked_at_ms]));
     let task = json!({"key": key, "asked_at_ms": asked_at_ms, "answer": answer, "delivery": delivery, "lease_ms": 10_000, "plan": plan});
     Ok(serde_json::from_value(task)?)
 }
@@ -210,18 +173,8 @@ async fn submit(cluster: &Cluster, clock: &Clock, number: usize) -> Result<Submi
 /// Returns a fault that ends now.
 fn healed_fault(kind: FaultKind, applied_at_ms: i64, clock: &Clock, detail: String) -> Fault {
     let at_ms = clock.now_ms();
-    let evidence = vec![Evidence {
-        at_ms,
-        kind: kind.evidence_kinds()[0],
-        detail: detail.clone(),
-    }];
-    Fault {
-        kind,
-        target: detail,
-        applied_at_ms,
-        healed_at_ms: Some(at_ms),
-        evidence,
-    }
+    let evidence = vec![Evidence { at_ms, kind: kind.evidence_kinds()[0], detail: detail.clone() }];
+    Fault { kind, target: detail, applied_at_ms, healed_at_ms: Some(at_ms), evidence }
 }
 
 #[test]
@@ -238,17 +191,7 @@ fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
         });
         for name in ["a", "b", "c"].map(str::to_owned) {
             let (processes, running, ended) = (processes.clone(), BTreeMap::new(), BTreeMap::new());
-            workers.spawn(
-                Worker {
-                    name,
-                    clock,
-                    processes,
-                    running,
-                    ended,
-                    contact_ms: 0,
-                }
-                .run(proxy.clone()),
-            );
+            workers.spawn(Worker { name, clock, processes, running, ended, contact_ms: 0 }.run(proxy.clone()));
         }
         for _ in 0..rounds {
             for _ in 0..TASKS_PER_ROUND {
@@ -256,31 +199,15 @@ fn polling_workers_keep_all_guarantees_behind_a_faulty_proxy() {
             }
             let (killed_at_ms, leader) = (clock.now_ms(), cluster.kill_leader().await?);
             cluster.start_and_wait(leader).await?;
-            faults.push(healed_fault(
-                FaultKind::Kill,
-                killed_at_ms,
-                &clock,
-                cluster.nodes[leader].name.clone(),
-            ));
-            eventually(
-                "most jobs have started, after each kind of mishap",
-                ROUND_TIMEOUT,
-                async || {
-                    ensure!(
-                        processes.lock().len() >= tasks.len() * 9 / 10 && proxy.mishaps.lock().len() == MISHAPS.len()
-                    );
-                    Ok(())
-                },
-            )
+            faults.push(healed_fault(FaultKind::Kill, killed_at_ms, &clock, cluster.nodes[leader].name.clone()));
+            eventually("most jobs have started, after each kind of mishap", ROUND_TIMEOUT, async || {
+                ensure!(processes.lock().len() >= tasks.len() * 9 / 10 && proxy.mishaps.lock().len() == MISHAPS.len());
+                Ok(())
+            })
             .await?;
         }
         proxy.is_healed.store(true, Ordering::Relaxed);
-        faults.push(healed_fault(
-            FaultKind::Loss,
-            started_at_ms,
-            &clock,
-            format!("{:?}", proxy.mishaps.lock()),
-        ));
+        faults.push(healed_fault(FaultKind::Loss, started_at_ms, &clock, format!("{:?}", proxy.mishaps.lock())));
         // The checker's deadline for all that is due.
         let bounds = Bounds::default();
         sleep_until(Instant::now() + Duration::from_millis(bounds.heal_ms_max.unsigned_abs())).await;

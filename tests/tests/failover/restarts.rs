@@ -17,11 +17,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Every second task is at-most-once.
 fn delivery(number: u64) -> &'static str {
-    if number.is_multiple_of(2) {
-        "at-most-once"
-    } else {
-        "at-least-once"
-    }
+    if number.is_multiple_of(2) { "at-most-once" } else { "at-least-once" }
 }
 
 #[test]
@@ -65,17 +61,11 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
                 }
                 continue;
             }
-            ensure!(
-                run.state() == RunState::Finished && !heard.is_empty(),
-                "task {number} has not run: {run:?}"
-            );
+            ensure!(run.state() == RunState::Finished && !heard.is_empty(), "task {number} has not run: {run:?}");
             let (_, earlier) = run.attempts.split_last().context("a run that ran has attempts")?;
             // A worker without recent contact gives an attempt back before its start. The count below checks that it has not started.
             let given_back = [AttemptEnd::Refused, AttemptEnd::Snoozed];
-            let earlier: Vec<_> = earlier
-                .iter()
-                .filter(|attempt| !given_back.contains(&attempt.ended()))
-                .collect();
+            let earlier: Vec<_> = earlier.iter().filter(|attempt| !given_back.contains(&attempt.ended())).collect();
             for attempt in &earlier {
                 let flagged = [AttemptEnd::WorkerLost, AttemptEnd::ReportedLate].contains(&attempt.ended());
                 ensure!(
@@ -96,10 +86,7 @@ fn restarted_nodes_repeat_no_at_most_once_run_and_flag_other_repeats() {
             let id = format!("{}:{}", run.task, run.number);
             cluster.cli_ok(&["resolve", &id, "--as", "failed"]).await?;
             let said = cluster.cli_ok(&["explain", &run.task.to_string()]).await?;
-            ensure!(
-                said.contains(&format!("Lost run {id} was resolved as failed")),
-                "{said}"
-            );
+            ensure!(said.contains(&format!("Lost run {id} was resolved as failed")), "{said}");
         }
         Ok(())
     });

@@ -29,16 +29,9 @@ struct CallerState {
 #[test]
 fn call_repeated_across_an_election_is_executed_once() {
     scenario(Plan::nodes(3), Duration::from_secs(180), async |cluster| {
-        let options = Options {
-            deadline: Duration::from_secs(20),
-            ..Options::default()
-        };
+        let options = Options { deadline: Duration::from_secs(20), ..Options::default() };
         let client = cluster.client_with(options)?;
-        let course = Arc::new(CallerState {
-            client,
-            stop: AtomicBool::new(false),
-            accepted: AtomicUsize::new(0),
-        });
+        let course = Arc::new(CallerState { client, stop: AtomicBool::new(false), accepted: AtomicUsize::new(0) });
         let mut callers = JoinSet::new();
         for caller in 0..CALLERS {
             callers.spawn(submit_until_stopped(caller, Arc::clone(&course)));

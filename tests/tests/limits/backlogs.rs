@@ -98,9 +98,7 @@ fn run_needs_two_log_entries_alone_and_one_in_a_backlog() {
         let one_by_one = async {
             for count in 1..=100 {
                 let now = v1::schedule::Form::Now(v1::NowSchedule {});
-                node.api()
-                    .submit(tasks::submit_request(tasks::task(now, tasks::sample(0, 0))))
-                    .await?;
+                node.api().submit(tasks::submit_request(tasks::task(now, tasks::sample(0, 0)))).await?;
                 finished(count).await?;
             }
             Ok(())

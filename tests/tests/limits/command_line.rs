@@ -18,22 +18,13 @@ const INVALID_FLAGS: &[Row] = &[
     (&["--cron", "0 0 31 2 *"], &["--cron", "never"]),
     (&["--cron", ""], &["--cron"]),
     (&["--rrule", "FREQ=FORTNIGHTLY"], &["--rrule", "FORTNIGHTLY", "DAILY"]),
-    (
-        &["--rrule", "FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30"],
-        &["--rrule", "never", "30 February"],
-    ),
+    (&["--rrule", "FREQ=YEARLY;BYMONTH=2;BYMONTHDAY=30"], &["--rrule", "never", "30 February"]),
     (&["--rrule", "BYHOUR=9"], &["--rrule", "FREQ"]),
-    (
-        &["--rrule", "FREQ=DAILY;COUNT=3;UNTIL=20300101T000000Z"],
-        &["--rrule", "UNTIL"],
-    ),
+    (&["--rrule", "FREQ=DAILY;COUNT=3;UNTIL=20300101T000000Z"], &["--rrule", "UNTIL"]),
     (&["--rrule", "FREQ=DAILY;INTERVAL=0"], &["--rrule", "INTERVAL"]),
     (&["--rrule", "FREQ=DAILY;BYHOUR=24"], &["--rrule", "24", "23"]),
     (&["--rrule", "FREQ=DAILY;BYPHASE=full"], &["--rrule", "BYPHASE"]),
-    (
-        &["--cron", "@daily", "--tz", "Mars/Olympus"],
-        &["--tz", "Mars/Olympus", "IANA"],
-    ),
+    (&["--cron", "@daily", "--tz", "Mars/Olympus"], &["--tz", "Mars/Olympus", "IANA"]),
     (&["--at", "yesterday"], &["--at", "yesterday", "RFC 3339"]),
     (&["--at", "2027-02-30T00:00:00Z"], &["--at", "2027-02-30"]),
     (&["--at", "99999-01-01T00:00:00Z"], &["--at"]),
@@ -49,10 +40,7 @@ const INVALID_FLAGS: &[Row] = &[
     (&["--missed", "sometimes"], &["--missed", "sometimes", "latest"]),
     (&["--grace", "never"], &["--grace", "never"]),
     (&["--time-limit", "0s"], &["--time-limit"]),
-    (
-        &["--delivery", "exactly-once"],
-        &["--delivery", "exactly-once", "at-most-once"],
-    ),
+    (&["--delivery", "exactly-once"], &["--delivery", "exactly-once", "at-most-once"]),
     // Names.
     (&["--name", ""], &["name", "1 to 256"]),
     (&["--name", "4711"], &["name", "4711"]),
@@ -69,14 +57,8 @@ const INVALID_ACTIONS: &[Row] = &[
     (&["--sample", "perhaps"], &["--sample", "perhaps"]),
     (&["--http", "FETCH ME"], &["http", "FETCH", "GET"]),
     (&["--http", "GET ftp://x/"], &["ftp"]),
-    (
-        &["--http", "GET http://x/", "--header", "no colon"],
-        &["--header", "no colon"],
-    ),
-    (
-        &["--http", "GET http://x/", "--header", "A: b\r\nInjected: c"],
-        &["header"],
-    ),
+    (&["--http", "GET http://x/", "--header", "no colon"], &["--header", "no colon"]),
+    (&["--http", "GET http://x/", "--header", "A: b\r\nInjected: c"], &["header"]),
     (&["--"], &["enqueue"]),
     (&["--", ""], &["CMD"]),
     (&["--dir", "relative/..", "--env", "=x", "--", "ls"], &["--env"]),
@@ -119,26 +101,11 @@ fn oversized_arguments_are_rejected_with_the_limit() {
         std::fs::write(&file, &payload)?;
         let file = format!("@{}", file.display());
         for (arguments, parts) in [
-            (
-                &["enqueue", "--name", &name, "--sample", "ok"][..],
-                &["name", "257", "256"][..],
-            ),
-            (
-                &["--namespace", &name, "enqueue", "--sample", "ok"],
-                &["namespace", "257", "256"],
-            ),
-            (
-                &["enqueue", "--owner", &name, "--sample", "ok"],
-                &["owner", "257", "256"],
-            ),
-            (
-                &["enqueue", "--description", &text, "--sample", "ok"],
-                &["description", "4097", "4096"],
-            ),
-            (
-                &["enqueue", "--label", &long_label, "--sample", "ok"],
-                &["--label", "257", "256"],
-            ),
+            (&["enqueue", "--name", &name, "--sample", "ok"][..], &["name", "257", "256"][..]),
+            (&["--namespace", &name, "enqueue", "--sample", "ok"], &["namespace", "257", "256"]),
+            (&["enqueue", "--owner", &name, "--sample", "ok"], &["owner", "257", "256"]),
+            (&["enqueue", "--description", &text, "--sample", "ok"], &["description", "4097", "4096"]),
+            (&["enqueue", "--label", &long_label, "--sample", "ok"], &["--label", "257", "256"]),
             (&many, &["--label", "33", "32"]),
             (&["enqueue", "--", "/bin/echo", &payload], &["65536"]),
             (&["enqueue", "--stdin", &file, "--", "/bin/cat"], &["65536"]),
@@ -149,9 +116,7 @@ fn oversized_arguments_are_rejected_with_the_limit() {
         }
         // The largest valid values are accepted.
         let (name, payload) = ("n".repeat(256), "p".repeat(63 * 1024));
-        cluster
-            .cli_ok(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload])
-            .await?;
+        cluster.cli_ok(&["enqueue", "--name", &name, "--manual", "--", "/bin/echo", &payload]).await?;
         check_task_count_and_health(cluster, 1).await
     });
 }
@@ -193,31 +158,15 @@ fn missing_objects_and_impossible_changes_are_reported() {
             ensure!([USAGE, NOT_FOUND].contains(&code), "{ran}");
             ran.expect_failure(code, parts)?;
         }
-        let past = cluster
-            .cli(&["enqueue", "--at", "2001-01-01T00:00:00Z", "--sample", "ok"])
-            .await?;
+        let past = cluster.cli(&["enqueue", "--at", "2001-01-01T00:00:00Z", "--sample", "ok"]).await?;
         past.expect_failure(REFUSED, &["2001-01-01", "past", "late"])?;
 
         let id = cluster.enqueue(&["--sample", "ok", "--wait"]).await?.to_string();
-        for arguments in [
-            &["move", &id, "--in", "1h"][..],
-            &["pause", &id],
-            &["cancel", &format!("{id}:1")],
-        ] {
+        for arguments in [&["move", &id, "--in", "1h"][..], &["pause", &id], &["cancel", &format!("{id}:1")]] {
             cluster.cli_fails(arguments, REFUSED, &["FINISHED"]).await?;
         }
         // Allowed to be late: runs at once.
-        cluster
-            .cli_ok(&[
-                "enqueue",
-                "--at",
-                "2001-01-01T00:00:00Z",
-                "--late-ok",
-                "--sample",
-                "ok",
-                "--wait",
-            ])
-            .await?;
+        cluster.cli_ok(&["enqueue", "--at", "2001-01-01T00:00:00Z", "--late-ok", "--sample", "ok", "--wait"]).await?;
         check_task_count_and_health(cluster, 2).await
     });
 }
@@ -227,15 +176,7 @@ fn arguments_are_passed_unchanged_and_escaped_in_tables() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let hostile = "\u{1b}[2J\u{1b}]0;owned\u{7}\rover\nnext\ttab \u{202e}rtl 漢 '\"$(id)`id`\\";
         let id = cluster
-            .enqueue(&[
-                "--label",
-                "kind=hostile",
-                "--wait",
-                "--",
-                "/usr/bin/printf",
-                "%s",
-                hostile,
-            ])
+            .enqueue(&["--label", "kind=hostile", "--wait", "--", "/usr/bin/printf", "%s", hostile])
             .await?
             .to_string();
         // A pipe gets the unchanged output.
@@ -243,13 +184,8 @@ fn arguments_are_passed_unchanged_and_escaped_in_tables() {
         ensure!(output == hostile, "{output:?}");
         // A table is escaped for the terminal.
         let shown = cluster.cli_ok(&["get", &id]).await?;
-        ensure!(
-            !shown.contains('\u{1b}') && !shown.contains('\u{7}'),
-            "control characters in a table: {shown:?}"
-        );
-        let environment = cluster
-            .enqueue(&["--env", "A B=c", "--wait", "--", "/usr/bin/env"])
-            .await;
+        ensure!(!shown.contains('\u{1b}') && !shown.contains('\u{7}'), "control characters in a table: {shown:?}");
+        let environment = cluster.enqueue(&["--env", "A B=c", "--wait", "--", "/usr/bin/env"]).await;
         // Unusual but possible: either rejected, or passed on unchanged.
         if let Ok(id) = environment {
             let output = cluster.cli_ok(&["logs", &id.to_string()]).await?;
@@ -266,17 +202,11 @@ fn arguments_are_passed_unchanged_and_escaped_in_tables() {
 async fn closed_pipe_is_not_an_error() -> Result<()> {
     // `schedcli next --count 10000 | head -1`
     let mut command = sched_tests::cli::command(&["next", "--every", "1s", "--count", "10000"])?;
-    command
-        .stdout(std::process::Stdio::piped())
-        .stderr(std::process::Stdio::piped());
+    command.stdout(std::process::Stdio::piped()).stderr(std::process::Stdio::piped());
     let mut child = command.spawn()?;
     drop(child.stdout.take());
     let output = child.wait_with_output().await?;
     let said = String::from_utf8_lossy(&output.stderr);
-    ensure!(
-        output.status.code() == Some(0) && said.is_empty(),
-        "{}: {said}",
-        output.status
-    );
+    ensure!(output.status.code() == Some(0) && said.is_empty(), "{}: {said}", output.status);
     Ok(())
 }

@@ -19,11 +19,7 @@ async fn schednode(arguments: &[&str], environment: &[(&str, &str)]) -> Result<(
     let home = TempDir::new_in(binaries::scratch_folder()?)?;
     let mut command = Command::new(binaries::path("schednode")?);
     keys::isolate_environment(&mut command, home.path());
-    command
-        .args(arguments)
-        .envs(environment.iter().copied())
-        .stdin(std::process::Stdio::null())
-        .kill_on_drop(true);
+    command.args(arguments).envs(environment.iter().copied()).stdin(std::process::Stdio::null()).kill_on_drop(true);
     let output: Output = timeout(EXIT_TIMEOUT, command.output())
         .await
         .with_context(|| format!("schednode {arguments:?} does not exit"))??;
@@ -66,14 +62,8 @@ async fn invalid_settings_are_rejected_by_name() -> Result<()> {
     }
     for (more, parts) in [
         (&["--frobnicate"][..], &["--frobnicate"][..]),
-        (
-            &["--initial-cluster", "127.0.0.1:1,127.0.0.1:2"],
-            &["initial_cluster", "does not contain"],
-        ),
-        (
-            &["--initial-cluster", &peer, "--join", "127.0.0.1:1"],
-            &["join", "initial_cluster"],
-        ),
+        (&["--initial-cluster", "127.0.0.1:1,127.0.0.1:2"], &["initial_cluster", "does not contain"]),
+        (&["--initial-cluster", &peer, "--join", "127.0.0.1:1"], &["join", "initial_cluster"]),
         (&["--initial-cluster", "nonsense"], &["initial_cluster", "host:port"]),
         (&["--slots", "100000"], &["slots", "10000"]),
         (&["--election-timeout", "0s"], &["election_timeout"]),
@@ -83,12 +73,7 @@ async fn invalid_settings_are_rejected_by_name() -> Result<()> {
     ] {
         expect_start_failure(&[&base[..], more].concat(), &[], parts).await?;
     }
-    expect_start_failure(
-        &base,
-        &[("SCHED_INITIAL_CLUSTER", "nonsense")],
-        &["initial_cluster", "host:port"],
-    )
-    .await?;
+    expect_start_failure(&base, &[("SCHED_INITIAL_CLUSTER", "nonsense")], &["initial_cluster", "host:port"]).await?;
     // Neither a cluster to form nor one to join.
     expect_start_failure(&base, &[], &["initial"]).await?;
     Ok(())
@@ -99,24 +84,12 @@ async fn startup_error_names_the_unusable_file_or_port() -> Result<()> {
     let folder = TempDir::new_in(binaries::scratch_folder()?)?;
     let free = ports::free(2)?;
     let (client, peer) = (format!("127.0.0.1:{}", free[0]), format!("127.0.0.1:{}", free[1]));
-    let base = [
-        "run",
-        "--listen",
-        &client,
-        "--peer-listen",
-        &peer,
-        "--initial-cluster",
-        &peer,
-    ];
+    let base = ["run", "--listen", &client, "--peer-listen", &peer, "--initial-cluster", &peer];
 
     let config = folder.path().join("node.toml");
     std::fs::write(&config, "listn = '127.0.0.1:1'\n")?;
-    expect_start_failure(
-        &[&base[..], &["--config", &path_to_string(&config)]].concat(),
-        &[],
-        &["node.toml", "listn"],
-    )
-    .await?;
+    expect_start_failure(&[&base[..], &["--config", &path_to_string(&config)]].concat(), &[], &["node.toml", "listn"])
+        .await?;
 
     let file = folder.path().join("file");
     std::fs::write(&file, "not a folder")?;
@@ -126,12 +99,8 @@ async fn startup_error_names_the_unusable_file_or_port() -> Result<()> {
         &[&path_to_string(&file)],
     )
     .await?;
-    expect_start_failure(
-        &["check", "--data-dir", &path_to_string(&folder.path().join("nowhere"))],
-        &[],
-        &["nowhere"],
-    )
-    .await?;
+    expect_start_failure(&["check", "--data-dir", &path_to_string(&folder.path().join("nowhere"))], &[], &["nowhere"])
+        .await?;
 
     let data = path_to_string(&folder.path().join("data"));
     for address in [&client, &peer] {
@@ -150,16 +119,8 @@ async fn flags_override_environment_and_file() -> Result<()> {
     let arguments = ["config", "--config", &config, "--data-dir", "/d", "--slots", "5"];
     let (code, printed) = schednode(&arguments, &[("SCHED_NAME", "from-environment"), ("SCHED_SLOTS", "4")]).await?;
     ensure!(code == Some(0), "{printed}");
-    for line in [
-        "slots = 5",
-        "name = \"from-environment\"",
-        "log = \"debug\"",
-        "data_dir = \"/d\"",
-    ] {
-        ensure!(
-            printed.contains(line),
-            "expected {line:?}: flag, then environment, then file: {printed}"
-        );
+    for line in ["slots = 5", "name = \"from-environment\"", "log = \"debug\"", "data_dir = \"/d\""] {
+        ensure!(printed.contains(line), "expected {line:?}: flag, then environment, then file: {printed}");
     }
     Ok(())
 }

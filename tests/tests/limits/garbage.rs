@@ -46,23 +46,11 @@ fn samples() -> Vec<(&'static str, Vec<u8>)> {
         ("settings of 16 MiB", large(4)),
         (
             "an endless header block",
-            after(
-                [
-                    &[0, 0, 4, 4, 0, 0, 0, 0, 0][..],
-                    &[0, 0x40, 0, 1, 0, 0, 0, 0, 1].repeat(2000),
-                ]
-                .concat(),
-            ),
+            after([&[0, 0, 4, 4, 0, 0, 0, 0, 0][..], &[0, 0x40, 0, 1, 0, 0, 0, 0, 1].repeat(2000)].concat()),
         ),
         ("a TLS greeting", vec![0x16, 3, 1, 2, 0, 1, 0, 1, 0xfc, 3, 3]),
-        (
-            "HTTP/1 without end",
-            b"GET /livez HTTP/1.1\r\nHost: localhost\r\n".to_vec(),
-        ),
-        (
-            "HTTP/1 with a header of 1 MiB",
-            [b"GET / HTTP/1.1\r\nX: ".as_slice(), &[b'a'; 1 << 20]].concat(),
-        ),
+        ("HTTP/1 without end", b"GET /livez HTTP/1.1\r\nHost: localhost\r\n".to_vec()),
+        ("HTTP/1 with a header of 1 MiB", [b"GET / HTTP/1.1\r\nX: ".as_slice(), &[b'a'; 1 << 20]].concat()),
         (
             "HTTP/1 with a body that does not come",
             b"POST / HTTP/1.1\r\nHost: localhost\r\nContent-Length: 1000000000\r\n\r\n".to_vec(),
@@ -81,9 +69,7 @@ fn invalid_bytes_close_the_connection_but_not_the_node() {
         let samples = samples();
         // Concurrently: each waits for a timeout of the node, and must not delay the others.
         let ports = ports(cluster);
-        let pairs = ports
-            .iter()
-            .flat_map(|address| samples.iter().map(move |sample| (address, sample)));
+        let pairs = ports.iter().flat_map(|address| samples.iter().map(move |sample| (address, sample)));
         let key = cluster.keys.admin().cluster;
         let all = join_all(pairs.map(|(address, (what, bytes))| async move {
             let sent = send(address, key, bytes).await;
@@ -91,10 +77,7 @@ fn invalid_bytes_close_the_connection_but_not_the_node() {
         }));
         all.await.into_iter().collect::<Result<Vec<()>>>()?;
         check_task_count_and_health(cluster, 0).await?;
-        ensure!(
-            cluster.nodes[leader].status().await?.term == term,
-            "the leader was deposed by garbage"
-        );
+        ensure!(cluster.nodes[leader].status().await?.term == term, "the leader was deposed by garbage");
         Ok(())
     });
 }
@@ -163,11 +146,7 @@ fn reset_connections_leak_no_file_descriptors() {
 
 /// Returns all addresses on which nodes listen.
 fn ports(cluster: &Cluster) -> Vec<String> {
-    cluster
-        .nodes
-        .iter()
-        .flat_map(|node| [node.client.clone(), node.peer.clone()])
-        .collect()
+    cluster.nodes.iter().flat_map(|node| [node.client.clone(), node.peer.clone()]).collect()
 }
 
 /// Sends bytes to a port, as they are and within TLS, and waits until the node closes both connections.
@@ -190,9 +169,7 @@ async fn send_and_wait_for_close(stream: impl AsyncRead + AsyncWrite, bytes: &[u
         // A reset also closes the connection.
         while read.read(&mut answer).await.unwrap_or(0) > 0 {}
     };
-    timeout(CLOSE_TIMEOUT, talk)
-        .await
-        .context("the connection is still open")
+    timeout(CLOSE_TIMEOUT, talk).await.context("the connection is still open")
 }
 
 fn open_files(pid: u32) -> Result<usize> {

@@ -17,32 +17,14 @@ fn has_no_control_characters(text: &str) -> bool {
 fn control_characters_in_user_text_are_escaped() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let program = format!("/nowhere/{TERMINAL_INJECTION_TEXT}");
-        let enqueue = [
-            "enqueue",
-            "--manual",
-            "--name",
-            "job",
-            "--description",
-            TERMINAL_INJECTION_TEXT,
-            "--",
-            &program,
-        ];
+        let enqueue =
+            ["enqueue", "--manual", "--name", "job", "--description", TERMINAL_INJECTION_TEXT, "--", &program];
         cluster.cli_ok(&enqueue).await?;
         let ran = cluster.cli(&["run", "job", "--wait"]).await?;
-        ensure!(
-            ran.code == 1 && ran.stderr.contains("owned"),
-            "the reason names the program: {ran}"
-        );
-        ensure!(
-            has_no_control_characters(&ran.stderr) && has_no_control_characters(&ran.stdout),
-            "{ran:?}"
-        );
-        cluster
-            .cli_ok(&["pause", "job", "--note", TERMINAL_INJECTION_TEXT])
-            .await?;
-        cluster
-            .cli_ok(&["workers", "drain", "n1", "--note", TERMINAL_INJECTION_TEXT])
-            .await?;
+        ensure!(ran.code == 1 && ran.stderr.contains("owned"), "the reason names the program: {ran}");
+        ensure!(has_no_control_characters(&ran.stderr) && has_no_control_characters(&ran.stdout), "{ran:?}");
+        cluster.cli_ok(&["pause", "job", "--note", TERMINAL_INJECTION_TEXT]).await?;
+        cluster.cli_ok(&["workers", "drain", "n1", "--note", TERMINAL_INJECTION_TEXT]).await?;
         let mut shown = 0;
         for verb in [
             &["list"][..],
@@ -66,14 +48,8 @@ fn control_characters_in_user_text_are_escaped() {
         }
         ensure!(shown >= 5, "only {shown} verbs show the texts");
         let log = cluster.nodes[0].log()?;
-        ensure!(
-            has_no_control_characters(&log),
-            "control characters in the log: {log:?}"
-        );
-        ensure!(
-            !log.lines().any(|line| line.starts_with("forged")),
-            "a forged line in the log: {log}"
-        );
+        ensure!(has_no_control_characters(&log), "control characters in the log: {log:?}");
+        ensure!(!log.lines().any(|line| line.starts_with("forged")), "a forged line in the log: {log}");
         Ok(())
     });
 }
@@ -83,19 +59,10 @@ fn node_files_are_private_whatever_the_umask() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let ports = ports::free(2)?;
         let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
-        site.prefix = ["/bin/sh", "-c", "umask 0; exec \"$@\"", "sh"]
-            .map(str::to_owned)
-            .to_vec();
+        site.prefix = ["/bin/sh", "-c", "umask 0; exec \"$@\"", "sh"].map(str::to_owned).to_vec();
         cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]).not_started())?;
         cluster.start_and_wait(0).await?;
-        let line = [
-            "enqueue",
-            "--wait",
-            "--",
-            "/bin/sh",
-            "-c",
-            "echo out; umask; touch made",
-        ];
+        let line = ["enqueue", "--wait", "--", "/bin/sh", "-c", "echo out; umask; touch made"];
         cluster.cli_ok(&line).await?;
         let data = cluster.nodes[0].data.clone();
         let files = check_files_private(&data, &data.join("worker/work"))?;
@@ -107,11 +74,7 @@ fn node_files_are_private_whatever_the_umask() {
 /// Commands run with the umask with which the node was started, or with their own as another user.
 async fn check_task_umask(cluster: &Cluster) -> Result<()> {
     let output = cluster.cli_ok(&["logs", "1"]).await?;
-    let expected = if rustix::process::geteuid().is_root() {
-        "out\n0077"
-    } else {
-        "out\n0000"
-    };
+    let expected = if rustix::process::geteuid().is_root() { "out\n0077" } else { "out\n0000" };
     ensure!(output.contains(expected), "{output}");
     Ok(())
 }
@@ -122,12 +85,7 @@ fn check_files_private(folder: &Path, of_tasks: &Path) -> Result<usize> {
     // Commands of root's worker pass through on the way to their work folders.
     let is_of_runs = folder.ends_with("namespaces") || folder.ends_with("results");
     let is_passable = rustix::process::geteuid().is_root() && (of_tasks.starts_with(folder) || is_of_runs);
-    ensure!(
-        mode(folder)? == if is_passable { 0o711 } else { 0o700 },
-        "{}: {:o}",
-        folder.display(),
-        mode(folder)?
-    );
+    ensure!(mode(folder)? == if is_passable { 0o711 } else { 0o700 }, "{}: {:o}", folder.display(), mode(folder)?);
     let mut files = 0;
     for entry in std::fs::read_dir(folder)? {
         let path = entry?.path();

@@ -21,28 +21,13 @@ const SCENARIO_TIMEOUT: Duration = Duration::from_secs(120);
 /// Checks that the cluster has `tasks` tasks, and that it accepts and runs another.
 async fn check_task_count_and_health(cluster: &mut Cluster, tasks: usize) -> Result<()> {
     let listed = cluster.json(&["list", "--limit", "0"]).await?;
-    let count = listed
-        .as_array()
-        .with_context(|| format!("not a list: {listed}"))?
-        .len();
-    ensure!(
-        count == tasks,
-        "expected {tasks} tasks, {count} are stored: {listed:.2000}"
-    );
+    let count = listed.as_array().with_context(|| format!("not a list: {listed}"))?.len();
+    ensure!(count == tasks, "expected {tasks} tasks, {count} are stored: {listed:.2000}");
     for node in &mut cluster.nodes {
         node.check_alive()?;
-        ensure!(
-            http::get(&node.client, "/livez").await?.0 == 200,
-            "{} is not alive",
-            node.name
-        );
+        ensure!(http::get(&node.client, "/livez").await?.0 == 200, "{} is not alive", node.name);
         let log = node.log()?;
-        ensure!(
-            !log.contains("panicked"),
-            "{} panicked:\n{}",
-            node.name,
-            node.log_tail()
-        );
+        ensure!(!log.contains("panicked"), "{} panicked:\n{}", node.name, node.log_tail());
     }
     cluster.run_sample_task().await
 }

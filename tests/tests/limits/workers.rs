@@ -24,18 +24,13 @@ fn duplicate_reports_and_reports_for_other_workers_attempts_are_ignored() {
         let mut other = FakeWorker::open_session(node, admin, hello("other", 2, 1, &[1])).await?;
         own.start_heartbeats();
         other.start_heartbeats();
-        let id = cluster
-            .enqueue(&["--require", "impostor=own", "--sample", "ok"])
-            .await?;
+        let id = cluster.enqueue(&["--require", "impostor=own", "--sample", "ok"]).await?;
         let attempt = wait_for_attempt(&mut own).await?;
         let run = format!("{id}:1");
 
         // An attempt of another worker, and one that does not exist.
         other.complete(attempt).await?;
-        let never = pb::Attempt {
-            token: Some(pb::Token { index: 1, position: 9 }),
-            ..attempt
-        };
+        let never = pb::Attempt { token: Some(pb::Token { index: 1, position: 9 }), ..attempt };
         own.complete(never).await?;
         // The answer is that of any report, so that the worker does not repeat it.
         let answer = other.wait_for_recorded_attempts().await?;
@@ -65,9 +60,7 @@ fn late_report_is_recorded_as_stale() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
-        let id = cluster
-            .enqueue(&["--require", "impostor=own", "--sample", "ok"])
-            .await?;
+        let id = cluster.enqueue(&["--require", "impostor=own", "--sample", "ok"]).await?;
         let old = wait_for_attempt(&mut worker).await?;
         // Without heartbeats its lease expires, and the run waits for another worker.
         worker.wait_for_refusal().await?;
@@ -90,9 +83,7 @@ fn run_assigned_to_a_leaving_worker_starts_again() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 1, &[1])).await?;
-        cluster
-            .enqueue(&["--require", "impostor=own", "--sample", "ok"])
-            .await?;
+        cluster.enqueue(&["--require", "impostor=own", "--sample", "ok"]).await?;
         let unread = wait_for_attempt(&mut worker).await?;
         worker.leave().await?;
         let mut worker = FakeWorker::open_session(node, admin, hello("own", 1, 2, &[1, 2])).await?;
@@ -110,14 +101,9 @@ fn restored_or_copied_journals_and_duplicate_names_are_rejected() {
         let first = FakeWorker::open_session(node, admin, hello("w", 1, 10, &[1])).await?;
         first.start_heartbeats();
         // Another worker with the same name, while the first is connected.
-        let (reason, new_journal) = FakeWorker::connect(node, admin, hello("w", 2, 1, &[1]))
-            .await?
-            .wait_for_refusal()
-            .await?;
-        ensure!(
-            reason.contains("another worker named \"w\"") && !new_journal,
-            "{reason}"
-        );
+        let (reason, new_journal) =
+            FakeWorker::connect(node, admin, hello("w", 2, 1, &[1])).await?.wait_for_refusal().await?;
+        ensure!(reason.contains("another worker named \"w\"") && !new_journal, "{reason}");
         // A restored journal is shorter than the session knows. For a copied one, another copy has opened the session since.
         let second = FakeWorker::open_session(node, admin, hello("w", 1, 12, &[1, 2])).await?;
         second.start_heartbeats();
@@ -143,20 +129,10 @@ fn worker_of_another_cluster_is_rejected() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, admin) = (&cluster.nodes[0], cluster.keys.admin());
         let own = cluster.nodes[0].status().await?.cluster;
-        let of = |cluster: &str| pb::Hello {
-            cluster: cluster.to_owned(),
-            ..hello("w", 1, 1, &[1])
-        };
+        let of = |cluster: &str| pb::Hello { cluster: cluster.to_owned(), ..hello("w", 1, 1, &[1]) };
         // Any cluster name is rejected. A long one is not repeated in full.
-        for other in [
-            "00112233445566778899aabbccddeeff".to_owned(),
-            "no cluster".to_owned(),
-            "x".repeat(1 << 20),
-        ] {
-            let (reason, new_journal) = FakeWorker::connect(node, admin, of(&other))
-                .await?
-                .wait_for_refusal()
-                .await?;
+        for other in ["00112233445566778899aabbccddeeff".to_owned(), "no cluster".to_owned(), "x".repeat(1 << 20)] {
+            let (reason, new_journal) = FakeWorker::connect(node, admin, of(&other)).await?.wait_for_refusal().await?;
             for part in [own.as_str(), &other[..10], "its own cluster", "empty folder"] {
                 ensure!(reason.contains(part), "expected {part:?} in: {reason:.2000}");
             }
@@ -165,12 +141,7 @@ fn worker_of_another_cluster_is_rejected() {
         ensure!(read_counter(cluster, "sched_workers_refused_total").await? == 3);
         ensure!(cluster.nodes[0].log()?.contains("worker of another cluster refused"));
         let workers = cluster.json(&["workers"]).await?;
-        ensure!(
-            workers
-                .as_array()
-                .is_some_and(|all| all.iter().all(|w| w["name"] != "w")),
-            "{workers}"
-        );
+        ensure!(workers.as_array().is_some_and(|all| all.iter().all(|w| w["name"] != "w")), "{workers}");
         FakeWorker::open_session(node, admin, of(&own)).await.map(drop)
     });
 }
@@ -199,10 +170,7 @@ fn copied_worker_folder_registers_as_a_new_worker() {
         std::os::unix::fs::FileExt::write_all_at(&file, &bytes, 0)?;
         cluster.start_and_wait(0).await?;
         let log = cluster.nodes[0].log()?;
-        ensure!(
-            log.contains("is damaged at byte") && log.contains("move the file away"),
-            "{log}"
-        );
+        ensure!(log.contains("is damaged at byte") && log.contains("move the file away"), "{log}");
         Ok(())
     });
 }
@@ -213,8 +181,6 @@ fn more_workers_connect_than_the_soft_limit_of_open_files() {
         let prefix = ["sh", "-c", "ulimit -Sn 128 && exec \"$@\"", "sh"];
         cluster.nodes[0].set_prefix(prefix.map(str::to_owned).to_vec());
         cluster.start_and_wait(0).await?;
-        Fleet::start(cluster, 150, 1)
-            .wait_until_connected(SCENARIO_TIMEOUT / 2)
-            .await
+        Fleet::start(cluster, 150, 1).wait_until_connected(SCENARIO_TIMEOUT / 2).await
     });
 }

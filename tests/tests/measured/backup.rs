@@ -19,10 +19,7 @@ fn backup_and_restore_are_fast_and_barely_slow_enqueues() {
         println!("{done:?}");
         ensure!(done.backup_seconds <= BACKUP_SECONDS_MAX, "{done:?}");
         ensure!(done.restore_seconds <= RESTORE_SECONDS_MAX, "{done:?}");
-        ensure!(
-            done.during_p99_ms <= SLOWDOWN_FACTOR_MAX * done.before_p99_ms,
-            "{done:?}"
-        );
+        ensure!(done.during_p99_ms <= SLOWDOWN_FACTOR_MAX * done.before_p99_ms, "{done:?}");
         Ok(())
     });
 }

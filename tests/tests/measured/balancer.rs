@@ -25,18 +25,13 @@ fn worker_reconnects_through_a_round_robin_load_balancer() {
 
 #[test]
 fn worker_reconnects_through_a_load_balancer_that_prefers_a_follower() {
-    run_in_namespace(
-        "worker_reconnects_through_a_load_balancer_that_prefers_a_follower",
-        "first",
-    );
+    run_in_namespace("worker_reconnects_through_a_load_balancer_that_prefers_a_follower", "first");
 }
 
 fn run_in_namespace(test: &str, balance: &str) {
     if std::env::var_os(NAMESPACE_VARIABLE).is_some() {
         let site = |n| Site::new(format!("10.77.1.{n}:7400"), format!("10.77.1.{n}:7500"));
-        let plan = Plan::nodes(3)
-            .with_sites((1..=3).map(site).collect())
-            .with_option("--slots", "0");
+        let plan = Plan::nodes(3).with_sites((1..=3).map(site).collect()).with_option("--slots", "0");
         return scenario(plan, 6 * EVENT_TIMEOUT, async |cluster| {
             check_reconnects_after_leader_changes(cluster, balance).await
         });
@@ -134,13 +129,8 @@ async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &
         starts.display(),
         end.display()
     );
-    let task = cluster
-        .enqueue(&["--tries", "3", "--", "/bin/sh", "-c", &script])
-        .await?;
-    promptly("the command starts", EVENT_TIMEOUT, async || {
-        Ok(std::fs::metadata(&starts)?)
-    })
-    .await?;
+    let task = cluster.enqueue(&["--tries", "3", "--", "/bin/sh", "-c", &script]).await?;
+    promptly("the command starts", EVENT_TIMEOUT, async || Ok(std::fs::metadata(&starts)?)).await?;
 
     let mut times = Vec::new();
     for is_kill in [false, false, false, true] {

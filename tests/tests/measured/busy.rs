@@ -50,26 +50,18 @@ fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
             let script =
                 format!("echo >> {file}.starts; timeout {seconds} sh -ec 'while :; do {step}; done'; test $? = 124");
             // With several tries, a lost lease would start the command again.
-            tasks.push(
-                cluster
-                    .enqueue(&["--tries", "3", "--", "/bin/sh", "-c", &script])
-                    .await?,
-            );
+            tasks.push(cluster.enqueue(&["--tries", "3", "--", "/bin/sh", "-c", &script]).await?);
         }
         // Short tasks make the nodes write their logs all the time.
         cluster.enqueue(&["--every", "1s", "--sample", "ok"]).await?;
         let client = cluster.client()?;
         for (number, task) in tasks.iter().enumerate() {
             let run = sched_core::RunId::new(sched_core::TaskId(*task), 1);
-            promptly(
-                "the command has finished",
-                Duration::from_secs(seconds + 60),
-                async || {
-                    let run = client.run(run).await?.run.context("no run")?;
-                    ensure!(run.state() == sched_proto::v1::RunState::Finished, "{run:?}");
-                    Ok(())
-                },
-            )
+            promptly("the command has finished", Duration::from_secs(seconds + 60), async || {
+                let run = client.run(run).await?.run.context("no run")?;
+                ensure!(run.state() == sched_proto::v1::RunState::Finished, "{run:?}");
+                Ok(())
+            })
             .await?;
             let starts = std::fs::read_to_string(cluster.file(&format!("busy-{number}.starts")))?;
             ensure!(starts == "\n", "command {number} started {} times", starts.len());
@@ -83,10 +75,7 @@ fn commands_that_keep_cores_and_disk_busy_cause_no_election() {
             metric_per_node(cluster, "sched_consensus_delays_total").await?,
             metric_per_node(cluster, "sched_log_sync_seconds_total").await?
         );
-        ensure!(
-            terms.iter().all(|now| *now == term as f64),
-            "term {term} became {terms:?}"
-        );
+        ensure!(terms.iter().all(|now| *now == term as f64), "term {term} became {terms:?}");
         ensure!(expired.iter().all(|count| *count == 0.0), "leases expired: {expired:?}");
         Ok(())
     });

@@ -40,10 +40,7 @@ fn node_behind_the_purged_log_catches_up_by_snapshot_under_load() {
         wait_for_log_purge(cluster, leader, missed).await?;
         cluster.start(away)?;
         wait_for_catch_up(cluster, away, leader).await?;
-        ensure!(
-            !load.is_finished(),
-            "the load ended before the node had caught up, so the test is inconclusive"
-        );
+        ensure!(!load.is_finished(), "the load ended before the node had caught up, so the test is inconclusive");
         stop.cancel();
         let report = load.await??;
         ensure!(report.errors == 0, "the load was disturbed: {report}");
@@ -68,23 +65,13 @@ async fn wait_for_log_purge(cluster: &Cluster, leader: usize, missed: f64) -> Re
 async fn wait_for_catch_up(cluster: &Cluster, node: usize, leader: usize) -> Result<()> {
     let node = &cluster.nodes[node];
     let goal = cluster.nodes[leader].metric("sched_log_committed_index").await?;
-    promptly(
-        "the node holds what was committed",
-        Duration::from_secs(40),
-        async || {
-            let applied = node.metric("sched_log_applied_index").await?;
-            let installed = node.metric("sched_snapshots_installed_total").await?;
-            ensure!(
-                applied >= goal,
-                "at entry {applied} of {goal}, {installed} snapshots installed"
-            );
-            ensure!(
-                installed >= 1.0,
-                "it caught up without a snapshot: the log was not purged"
-            );
-            Ok(())
-        },
-    )
+    promptly("the node holds what was committed", Duration::from_secs(40), async || {
+        let applied = node.metric("sched_log_applied_index").await?;
+        let installed = node.metric("sched_snapshots_installed_total").await?;
+        ensure!(applied >= goal, "at entry {applied} of {goal}, {installed} snapshots installed");
+        ensure!(installed >= 1.0, "it caught up without a snapshot: the log was not purged");
+        Ok(())
+    })
     .await
 }
 
@@ -95,10 +82,7 @@ async fn wait_for_equal_task_counts(cluster: &Cluster) -> Result<()> {
         for node in &cluster.nodes {
             counts.push(node.metric("sched_tasks").await.context("counting")?);
         }
-        ensure!(
-            counts[0] > 0.0 && counts.iter().all(|count| *count == counts[0]),
-            "{counts:?}"
-        );
+        ensure!(counts[0] > 0.0 && counts.iter().all(|count| *count == counts[0]), "{counts:?}");
         Ok(())
     })
     .await

@@ -18,19 +18,12 @@ const RESTART_TASKS: usize = 20_000;
 #[test]
 fn enqueues_are_acknowledged_fast() {
     scenario(Plan::nodes(3), Duration::from_secs(60), async |cluster| {
-        let report = figures::measure_enqueues(
-            cluster,
-            "enqueue, a call each",
-            SubmitMode::Unary,
-            Duration::from_secs(5),
-        )
-        .await?;
+        let report =
+            figures::measure_enqueues(cluster, "enqueue, a call each", SubmitMode::Unary, Duration::from_secs(5))
+                .await?;
         println!("{report}");
         ensure!(report.errors == 0, "{report}");
-        ensure!(
-            report.ops_per_second >= ENQUEUES_PER_SECOND,
-            "fewer than {ENQUEUES_PER_SECOND}/s: {report}"
-        );
+        ensure!(report.ops_per_second >= ENQUEUES_PER_SECOND, "fewer than {ENQUEUES_PER_SECOND}/s: {report}");
         Ok(())
     });
 }
@@ -40,10 +33,7 @@ fn runs_are_on_time() {
     scenario(Plan::nodes(3), Duration::from_secs(90), async |cluster| {
         let report = figures::measure_lateness(cluster, Duration::from_secs(8)).await?;
         println!("{report}");
-        ensure!(
-            report.latency.p99_ms <= LATENESS_P99_MS,
-            "later than {LATENESS_P99_MS} ms: {report}"
-        );
+        ensure!(report.latency.p99_ms <= LATENESS_P99_MS, "later than {LATENESS_P99_MS} ms: {report}");
         Ok(())
     });
 }
@@ -54,10 +44,7 @@ fn nodes_restart_quickly_with_a_long_queue() {
         let restart = figures::fill_and_measure_restarts(cluster, RESTART_TASKS).await?;
         println!("{restart:?}");
         for seconds in [restart.follower_seconds, restart.leader_seconds, restart.all_seconds] {
-            ensure!(
-                seconds <= RESTART_SECONDS,
-                "longer than {RESTART_SECONDS} s: {restart:?}"
-            );
+            ensure!(seconds <= RESTART_SECONDS, "longer than {RESTART_SECONDS} s: {restart:?}");
         }
         Ok(())
     });

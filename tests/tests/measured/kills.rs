@@ -46,10 +46,7 @@ fn every_task_starts_despite_leader_kills() {
             let leader = cluster.leader().await?;
             let at = Instant::now();
             cluster.kill9(leader).await?;
-            departures.push(NodeExit {
-                at,
-                worker: cluster.nodes[leader].name.clone(),
-            });
+            departures.push(NodeExit { at, worker: cluster.nodes[leader].name.clone() });
             wait_for_more_starts(&recorder, 1).await?;
             cluster.start_and_wait(leader).await?;
         }
@@ -59,11 +56,7 @@ fn every_task_starts_despite_leader_kills() {
         check_repeats_follow_worker_loss(&account, &departures)?;
         let gaps = gaps(&account.start_times(), &departures);
         let repeated = account.repeated_runs().count();
-        println!(
-            "{kills} kills, {} tasks, {repeated} with a second attempt; gaps: {}",
-            accepted.len(),
-            gaps.summary()
-        );
+        println!("{kills} kills, {} tasks, {repeated} with a second attempt; gaps: {}", accepted.len(), gaps.summary());
         ensure!(
             gaps.summary().p99_ms <= KILL_GAP_P99_MAX.as_millis() as f64,
             "the gap's p99 is above {KILL_GAP_P99_MAX:?}"
@@ -85,10 +78,7 @@ fn clean_stop_of_the_leader_causes_only_a_short_outage() {
             let at = Instant::now();
             let status = cluster.sigterm(leader).await?;
             ensure!(status.success(), "{} stopped with {status}", cluster.nodes[leader].name);
-            departures.push(NodeExit {
-                at,
-                worker: cluster.nodes[leader].name.clone(),
-            });
+            departures.push(NodeExit { at, worker: cluster.nodes[leader].name.clone() });
             wait_for_more_starts(&recorder, 1).await?;
             cluster.start_and_wait(leader).await?;
         }
@@ -96,14 +86,8 @@ fn clean_stop_of_the_leader_causes_only_a_short_outage() {
         let account = FeedResults::collect(&accepted, cluster, &recorder).await?;
         account.check_all_started()?;
         for (number, run) in account.repeated_runs() {
-            let lost = run
-                .attempts
-                .iter()
-                .any(|attempt| attempt.ended() == AttemptEnd::WorkerLost);
-            ensure!(
-                !lost,
-                "task {number}: a worker that stopped cleanly was counted as lost: {run:?}"
-            );
+            let lost = run.attempts.iter().any(|attempt| attempt.ended() == AttemptEnd::WorkerLost);
+            ensure!(!lost, "task {number}: a worker that stopped cleanly was counted as lost: {run:?}");
         }
         let gaps = gaps(&account.start_times(), &departures);
         println!("3 clean stops, {} tasks; gaps: {}", accepted.len(), gaps.summary());
@@ -125,10 +109,7 @@ fn killed_follower_causes_only_a_short_outage() {
         let follower = cluster.follower().await?;
         let at = Instant::now();
         cluster.kill9(follower).await?;
-        let departures = [NodeExit {
-            at,
-            worker: cluster.nodes[follower].name.clone(),
-        }];
+        let departures = [NodeExit { at, worker: cluster.nodes[follower].name.clone() }];
         wait_for_more_starts(&recorder, STARTS_BETWEEN_KILLS).await?;
         cluster.start_and_wait(follower).await?;
         let account = FeedResults::collect(&feed.stop().await?, cluster, &recorder).await?;
@@ -147,9 +128,8 @@ fn killed_follower_causes_only_a_short_outage() {
 /// Waits for `number` more starts.
 async fn wait_for_more_starts(recorder: &Recorder, number: usize) -> Result<()> {
     let before = recorder.starts().len();
-    let heard = recorder.wait_until("tasks start", NEXT_START_TIMEOUT, |starts| {
-        (starts.len() >= before + number).then_some(())
-    });
+    let heard = recorder
+        .wait_until("tasks start", NEXT_START_TIMEOUT, |starts| (starts.len() >= before + number).then_some(()));
     heard.await
 }
 
@@ -177,9 +157,8 @@ fn check_repeats_follow_worker_loss(account: &FeedResults, departures: &[NodeExi
 /// Returns the longest gap between starts around each departure.
 fn gaps(heard: &[Instant], departures: &[NodeExit]) -> Samples {
     let longest = |departure: &NodeExit| {
-        let around = heard
-            .windows(2)
-            .filter(|pair| pair[1] > departure.at && pair[0] < departure.at + GAP_SEARCH_WINDOW);
+        let around =
+            heard.windows(2).filter(|pair| pair[1] > departure.at && pair[0] < departure.at + GAP_SEARCH_WINDOW);
         around.map(|pair| pair[1] - pair[0]).max().unwrap_or_default()
     };
     departures.iter().map(longest).collect()

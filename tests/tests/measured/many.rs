@@ -37,26 +37,18 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         .await?;
         let seen = fleet.stats();
         let (least, most) = (seen.runs.values().min().copied(), seen.runs.values().max().copied());
-        ensure!(
-            seen.runs.len() == WORKERS && least == Some(2) && most == Some(2),
-            "{:?}",
-            seen.runs
-        );
+        ensure!(seen.runs.len() == WORKERS && least == Some(2) && most == Some(2), "{:?}", seen.runs);
         // Many short runs, while heartbeats continue.
         fleet.take_stats();
         let since = Instant::now();
         let short = 4000;
         submit(cluster, short, 100).await?;
         let end = since + OBSERVATION_TIME;
-        promptly(
-            "all are recorded, and some time has passed",
-            2 * EVENT_TIMEOUT,
-            async || {
-                let (recorded, all) = (fleet.stats().recorded, short + runs);
-                ensure!(recorded >= all && Instant::now() >= end, "{recorded} of {all}");
-                Ok(())
-            },
-        )
+        promptly("all are recorded, and some time has passed", 2 * EVENT_TIMEOUT, async || {
+            let (recorded, all) = (fleet.stats().recorded, short + runs);
+            ensure!(recorded >= all && Instant::now() >= end, "{recorded} of {all}");
+            Ok(())
+        })
         .await?;
         let mut seen = fleet.take_stats();
         seen.round_trips.sort_unstable();
@@ -86,10 +78,7 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         cluster.kill9(leader).await?;
         cluster.leader().await?;
         fleet.wait_until_connected(EVENT_TIMEOUT).await?;
-        println!(
-            "leader killed: all connected to the next within {:.1} s",
-            since.elapsed().as_secs_f64()
-        );
+        println!("leader killed: all connected to the next within {:.1} s", since.elapsed().as_secs_f64());
         promptly("all is recorded by the next leader", EVENT_TIMEOUT, async || {
             let recorded = fleet.stats().recorded;
             ensure!(recorded == WORKERS, "{recorded} of {WORKERS}");
@@ -97,10 +86,7 @@ fn two_hundred_workers_keep_contact_and_share_the_runs() {
         })
         .await?;
         let status = cluster.client()?.status().await?;
-        ensure!(
-            status.lost == 0 && status.failed == 0 && status.stale_reports == 0,
-            "{status:?}"
-        );
+        ensure!(status.lost == 0 && status.failed == 0 && status.stale_reports == 0, "{status:?}");
         Ok(())
     });
 }
@@ -134,10 +120,7 @@ fn a_run_for_each_of_a_thousand_workers_starts_on_all_within_two_seconds() {
         println!("{workers} children started within {:.0} ms of the submission", ms(took));
         let parent = cluster.wait_for_state("1:1", "FINISHED", EVENT_TIMEOUT).await?;
         ensure!(parent["children"]["finished"] == workers, "{parent}");
-        ensure!(
-            fleet.stats().runs.values().all(|runs| *runs == 1),
-            "a worker got two runs"
-        );
+        ensure!(fleet.stats().runs.values().all(|runs| *runs == 1), "a worker got two runs");
         ensure!(took < START_TIME_MAX, "the last child started after {took:?}");
         // This many children are deleted as a range.
         cluster.cli_ok(&["delete-history", "1", "--yes"]).await?;

@@ -32,10 +32,7 @@ fn metrics_of_a_million_tasks_take_less_than_20_ms() {
             let (status, page) = cluster.nodes[0].get("/metrics").await?;
             times.push(start.elapsed());
             let series = page.matches(PROBLEM_SERIES).count();
-            ensure!(
-                status == 200 && series == FAILED_TASKS,
-                "status {status}, {series} tasks"
-            );
+            ensure!(status == 200 && series == FAILED_TASKS, "status {status}, {series} tasks");
         }
         times.sort_unstable();
         let (median, longest) = (times[SCRAPES / 2], times[SCRAPES - 1]);

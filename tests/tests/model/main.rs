@@ -29,23 +29,13 @@ fn explore(name: &str, protocol: Protocol) -> usize {
 
 /// Explores until a promise is broken, and returns the shortest sequence of steps to it.
 fn find_counterexample(name: &str, protocol: Protocol, promise: &'static str) -> Vec<Step> {
-    let checker = protocol
-        .checker()
-        .threads(threads())
-        .finish_when(HasDiscoveries::AnyOf([promise].into()))
-        .spawn_bfs()
-        .join();
-    let path = checker.discovery(promise).unwrap_or_else(|| {
-        panic!(
-            "{name}: nothing breaks {promise:?} in {} states",
-            checker.unique_state_count()
-        )
-    });
+    let checker =
+        protocol.checker().threads(threads()).finish_when(HasDiscoveries::AnyOf([promise].into())).spawn_bfs().join();
+    let path = checker
+        .discovery(promise)
+        .unwrap_or_else(|| panic!("{name}: nothing breaks {promise:?} in {} states", checker.unique_state_count()));
     let steps = path.into_actions();
-    println!(
-        "model: {name}: {promise:?} is broken in {} steps: {steps:?}",
-        steps.len()
-    );
+    println!("model: {name}: {promise:?} is broken in {} steps: {steps:?}", steps.len());
     steps
 }
 
@@ -64,18 +54,12 @@ fn assert_state_count_near(states: usize, expected: usize) {
 
 #[test]
 fn at_most_once_never_starts_twice() {
-    assert_state_count_near(
-        explore("at-most-once", Protocol::new(Delivery::AtMostOnce, Mutant::None)),
-        517_000,
-    );
+    assert_state_count_near(explore("at-most-once", Protocol::new(Delivery::AtMostOnce, Mutant::None)), 517_000);
 }
 
 #[test]
 fn at_least_once_never_overlaps_under_the_lease_rule() {
-    assert_state_count_near(
-        explore("at-least-once", Protocol::new(Delivery::AtLeastOnce, Mutant::None)),
-        559_000,
-    );
+    assert_state_count_near(explore("at-least-once", Protocol::new(Delivery::AtLeastOnce, Mutant::None)), 559_000);
 }
 
 #[test]
@@ -89,11 +73,7 @@ fn removing_any_long_lease_rule_violates_a_property() {
         ("a start without a grant", Mutant::NoGrant, NO_OVERLAP),
         ("a silence that stays after a return", Mutant::SilenceKept, NO_OVERLAP),
         ("a restart that kills", Mutant::NoAdoption, NO_NEEDLESS_KILL),
-        (
-            "a kill by the lease of the session",
-            Mutant::SessionLease,
-            NO_NEEDLESS_KILL,
-        ),
+        ("a kill by the lease of the session", Mutant::SessionLease, NO_NEEDLESS_KILL),
     ] {
         let steps = find_counterexample(name, Protocol::with_long_lease(mutant), promise);
         assert!((6..=30).contains(&steps.len()), "{name}: {} steps", steps.len());
@@ -104,42 +84,12 @@ fn removing_any_long_lease_rule_violates_a_property() {
 fn removing_any_protocol_rule_violates_a_property() {
     use Delivery::{AtLeastOnce, AtMostOnce};
     let mutants = [
-        (
-            "at-most-once without a journal",
-            AtMostOnce,
-            Mutant::NoJournal,
-            ONE_START,
-        ),
-        (
-            "at-least-once without a journal",
-            AtLeastOnce,
-            Mutant::NoJournal,
-            NO_OVERLAP,
-        ),
-        (
-            "expiry that ignores the lease rule",
-            AtLeastOnce,
-            Mutant::NoLease,
-            NO_OVERLAP,
-        ),
-        (
-            "completion that ignores the token",
-            AtLeastOnce,
-            Mutant::NoToken,
-            COMPLETION_COUNTS_ONCE,
-        ),
-        (
-            "a worker that does not kill without contact",
-            AtLeastOnce,
-            Mutant::NoKill,
-            NO_OVERLAP,
-        ),
-        (
-            "contact counted from the arrival of the answer",
-            AtLeastOnce,
-            Mutant::NoSendTime,
-            NO_OVERLAP,
-        ),
+        ("at-most-once without a journal", AtMostOnce, Mutant::NoJournal, ONE_START),
+        ("at-least-once without a journal", AtLeastOnce, Mutant::NoJournal, NO_OVERLAP),
+        ("expiry that ignores the lease rule", AtLeastOnce, Mutant::NoLease, NO_OVERLAP),
+        ("completion that ignores the token", AtLeastOnce, Mutant::NoToken, COMPLETION_COUNTS_ONCE),
+        ("a worker that does not kill without contact", AtLeastOnce, Mutant::NoKill, NO_OVERLAP),
+        ("contact counted from the arrival of the answer", AtLeastOnce, Mutant::NoSendTime, NO_OVERLAP),
     ];
     for (name, delivery, mutant, promise) in mutants {
         let steps = find_counterexample(name, Protocol::new(delivery, mutant), promise);

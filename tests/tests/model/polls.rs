@@ -131,17 +131,11 @@ impl Polling {
 
     fn use_answer(&self, state: &mut State, answer: Answer) {
         state.newest = None;
-        state.contact = if self.mutant == Mutant::NoSendTime {
-            0
-        } else {
-            state.age
-        };
+        state.contact = if self.mutant == Mutant::NoSendTime { 0 } else { state.age };
         if let Some(token) = answer.start.filter(|token| state.held[*token].is_none()) {
             (state.held[token], state.starts[token]) = (Some(Held::Running), 2.min(state.starts[token] + 1));
         }
-        (0..ATTEMPTS)
-            .filter(|token| answer.recorded[*token])
-            .for_each(|token| state.held[token] = None);
+        (0..ATTEMPTS).filter(|token| answer.recorded[*token]).for_each(|token| state.held[token] = None);
     }
 }
 
@@ -154,21 +148,8 @@ impl Model for Polling {
     }
 
     fn actions(&self, state: &State, steps: &mut Vec<Step>) {
-        steps.extend([
-            Step::Tick,
-            Step::Elect,
-            Step::Assign,
-            Step::AssignElsewhere,
-            Step::Grant,
-            Step::Expire,
-        ]);
-        steps.extend([
-            Step::Send,
-            Step::ConfirmNewest,
-            Step::ConfirmOlder,
-            Step::Answer,
-            Step::AnswerAsDeposed,
-        ]);
+        steps.extend([Step::Tick, Step::Elect, Step::Assign, Step::AssignElsewhere, Step::Grant, Step::Expire]);
+        steps.extend([Step::Send, Step::ConfirmNewest, Step::ConfirmOlder, Step::Answer, Step::AnswerAsDeposed]);
         steps.extend(state.reports.iter().map(|(token, held)| Step::Record(*token, *held)));
         steps.extend(state.answers.iter().copied().map(Step::Use));
         steps.extend((0..ATTEMPTS).map(Step::Finish));
@@ -183,11 +164,7 @@ impl Model for Polling {
                 (new.deposed, new.silence, new.is_confirmed) = (Some(run), 0, false)
             }
             (Step::Assign, Run::Pending) if old.assigned < ATTEMPTS => {
-                new.run = if self.at_most_once {
-                    Run::Assigned(old.assigned)
-                } else {
-                    Run::Running(old.assigned)
-                };
+                new.run = if self.at_most_once { Run::Assigned(old.assigned) } else { Run::Running(old.assigned) };
                 new.assigned += 1;
             }
             (Step::AssignElsewhere, Run::Pending) => new.run = Run::Elsewhere,
@@ -202,11 +179,7 @@ impl Model for Polling {
             (Step::Record(token, held), run) => {
                 new.recorded[token] = true;
                 if [Run::Assigned(token), Run::Running(token), Run::Lost(token)].contains(&run) {
-                    new.run = if held == Held::Finished {
-                        Run::Finished
-                    } else {
-                        Run::Pending
-                    };
+                    new.run = if held == Held::Finished { Run::Finished } else { Run::Pending };
                 }
             }
             (Step::Answer, run) if old.is_confirmed => new.answers.extend(self.answer(old, run)),
@@ -224,9 +197,7 @@ impl Model for Polling {
 
     fn properties(&self) -> Vec<Property<Self>> {
         vec![
-            Property::<Self>::always(ONE_START_PER_TOKEN, |_, state| {
-                state.starts.iter().all(|starts| *starts <= 1)
-            }),
+            Property::<Self>::always(ONE_START_PER_TOKEN, |_, state| state.starts.iter().all(|starts| *starts <= 1)),
             Property::<Self>::always(ONE_START, |model, state| {
                 !model.at_most_once || state.starts.iter().sum::<u8>() + u8::from(state.run == Run::Elsewhere) <= 1
             }),
@@ -250,17 +221,8 @@ impl Model for Polling {
 #[test]
 fn polling_worker_starts_no_attempt_twice_and_none_overlap() {
     for at_most_once in [true, false] {
-        let checker = Polling {
-            at_most_once,
-            mutant: Mutant::None,
-        }
-        .checker()
-        .spawn_bfs()
-        .join();
-        println!(
-            "model: polls, at most once: {at_most_once}: {} states",
-            checker.unique_state_count()
-        );
+        let checker = Polling { at_most_once, mutant: Mutant::None }.checker().spawn_bfs().join();
+        println!("model: polls, at most once: {at_most_once}: {} states", checker.unique_state_count());
         checker.assert_properties();
     }
 }
@@ -274,9 +236,8 @@ fn removing_any_rule_of_polls_violates_a_property() {
         (false, Mutant::NoConfirmation, NO_OVERLAP),
         (false, Mutant::NoSendTime, NO_OVERLAP),
     ] {
-        let checker = Polling { at_most_once, mutant }
-            .checker()
-            .finish_when(stateright::HasDiscoveries::AnyOf([promise].into()));
+        let checker =
+            Polling { at_most_once, mutant }.checker().finish_when(stateright::HasDiscoveries::AnyOf([promise].into()));
         let path = checker.spawn_bfs().join().assert_any_discovery(promise);
         println!("model: polls, {mutant:?}: {:?}", path.into_actions());
     }

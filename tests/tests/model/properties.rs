@@ -12,23 +12,15 @@ pub(crate) const NO_FALSE_SUCCESS: &str = "a run that is finished has an attempt
 
 pub(crate) fn protocol_properties(protocol: &Protocol) -> Vec<Property<Protocol>> {
     let mut properties = vec![
-        always(COMPLETION_COUNTS_ONCE, |_, state| {
-            state.attempts.iter().all(|attempt| attempt.counted <= 1)
-        }),
+        always(COMPLETION_COUNTS_ONCE, |_, state| state.attempts.iter().all(|attempt| attempt.counted <= 1)),
         always(NO_NEEDLESS_KILL, |_, state| !state.needless_kill),
-        always(NO_FALSE_SUCCESS, |_, state| {
-            state.run != Run::Finished || has_counted_success(state)
-        }),
+        always(NO_FALSE_SUCCESS, |_, state| state.run != Run::Finished || has_counted_success(state)),
         sometimes("the run finishes", |_, state| state.run == Run::Finished),
-        sometimes(
-            "an attempt that was refused is followed by another, which finishes",
-            |_, state| state.run == Run::Finished && journals(state).any(|record| record == Record::Refused),
-        ),
+        sometimes("an attempt that was refused is followed by another, which finishes", |_, state| {
+            state.run == Run::Finished && journals(state).any(|record| record == Record::Refused)
+        }),
         sometimes("both workers have started it or refused it", |_, state| {
-            state
-                .machines
-                .iter()
-                .all(|machine| machine.journal.iter().any(|record| *record != Record::None))
+            state.machines.iter().all(|machine| machine.journal.iter().any(|record| *record != Record::None))
         }),
         sometimes("a restarted worker follows a process", |_, state| {
             let follows = |machine: &Machine| {
@@ -61,18 +53,13 @@ pub(crate) fn protocol_properties(protocol: &Protocol) -> Vec<Property<Protocol>
                 uncounted_completions(state)
                     .any(|token| state.run.current_attempt() != Some(token) && state.run != Run::Lost(token))
             }),
-            sometimes(
-                "a process is alive whose session the leader may soon expire",
-                |_, state| {
-                    let silent = |(machine, session): (&Machine, &Session)| {
-                        session.silence > 0 && machine.processes.contains(&Process::Alive)
-                    };
-                    state.machines.iter().zip(&state.sessions).any(silent)
-                },
-            ),
-            sometimes("it is started again, and finishes", |_, state| {
-                state.starts > 1 && state.run == Run::Finished
+            sometimes("a process is alive whose session the leader may soon expire", |_, state| {
+                let silent = |(machine, session): (&Machine, &Session)| {
+                    session.silence > 0 && machine.processes.contains(&Process::Alive)
+                };
+                state.machines.iter().zip(&state.sessions).any(silent)
             }),
+            sometimes("it is started again, and finishes", |_, state| state.starts > 1 && state.run == Run::Finished),
         ]),
     }
     if protocol.longer > 0 {
@@ -110,8 +97,6 @@ fn uncounted_completions(state: &State) -> impl Iterator<Item = Token> {
 fn has_counted_success(state: &State) -> bool {
     state.attempts.iter().enumerate().any(|(token, attempt)| {
         attempt.counted == 1
-            && attempt
-                .to
-                .is_some_and(|(worker, _)| state.machines[worker].journal[token] == Record::Succeeded)
+            && attempt.to.is_some_and(|(worker, _)| state.machines[worker].journal[token] == Record::Succeeded)
     })
 }

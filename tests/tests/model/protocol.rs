@@ -105,24 +105,12 @@ impl Protocol {
             Delivery::AtMostOnce => (ATTEMPTS_MAX, 2),
             Delivery::AtLeastOnce => (ATTEMPTS_MAX - 1, 1),
         };
-        Self {
-            delivery,
-            mutant,
-            longer: 0,
-            tokens,
-            sessions: 3,
-            crashes,
-            elections: 1,
-        }
+        Self { delivery, mutant, longer: 0, tokens, sessions: 3, crashes, elections: 1 }
     }
 
     /// Returns the protocol of an at-least-once run with a long lease.
     pub(crate) fn with_long_lease(mutant: Mutant) -> Self {
-        Self {
-            longer: LONG_LEASE_EXTRA_TICKS,
-            sessions: 2,
-            ..Self::new(Delivery::AtLeastOnce, mutant)
-        }
+        Self { longer: LONG_LEASE_EXTRA_TICKS, sessions: 2, ..Self::new(Delivery::AtLeastOnce, mutant) }
     }
 
     fn needs_grant(&self) -> bool {
@@ -141,11 +129,7 @@ impl Protocol {
     }
 
     fn may_assign(&self, state: &State, worker: Worker) -> bool {
-        let fresh = state
-            .attempts
-            .iter()
-            .take(self.tokens)
-            .any(|attempt| attempt.to.is_none());
+        let fresh = state.attempts.iter().take(self.tokens).any(|attempt| attempt.to.is_none());
         let session = &state.sessions[worker];
         state.run == Run::Pending && session.live && session.stored == 0 && fresh
     }
@@ -335,11 +319,7 @@ impl Protocol {
         let session = state.sessions[worker].opened;
         if let Some(token) = state.attempts.iter().position(|attempt| attempt.to.is_none()) {
             state.attempts[token].to = Some((worker, session));
-            state.run = if self.needs_grant() {
-                Run::Assigned(token)
-            } else {
-                Run::Running(token)
-            };
+            state.run = if self.needs_grant() { Run::Assigned(token) } else { Run::Running(token) };
         }
     }
 

@@ -144,17 +144,8 @@ impl State {
 
     /// Returns the number of live processes on both machines.
     pub(crate) fn live_process_count(&self) -> usize {
-        let alive = |machine: &Machine| {
-            machine
-                .processes
-                .iter()
-                .filter(|process| **process == Process::Alive)
-                .count()
-        };
-        self.machines
-            .iter()
-            .map(|machine| alive(machine) + usize::from(machine.forgotten))
-            .sum()
+        let alive = |machine: &Machine| machine.processes.iter().filter(|process| **process == Process::Alive).count();
+        self.machines.iter().map(|machine| alive(machine) + usize::from(machine.forgotten)).sum()
     }
 
     /// Returns whether the session of an attempt is live.

@@ -11,12 +11,7 @@ pub(super) async fn lines(cluster: &Cluster, part: v1::AuditPart) -> Result<Vec<
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
     let (mut lines, mut from) = (Vec::new(), 0);
     loop {
-        let request = v1::AuditRequest {
-            part: part.into(),
-            from,
-            limit: 1000,
-            ..v1::AuditRequest::default()
-        };
+        let request = v1::AuditRequest { part: part.into(), from, limit: 1000, ..v1::AuditRequest::default() };
         let reply = access.audit(request).await.context("the audit log")?.into_inner();
         if reply.lines.is_empty() {
             return Ok(lines);
@@ -33,27 +28,15 @@ fn hash(line: &v1::AuditLine) -> Vec<u8> {
         times => format!("refused {times}"),
     };
     let (at, index) = (line.at_unix_ms.to_string(), line.log_index.to_string());
-    let fields = [
-        &at,
-        &index,
-        &line.principal,
-        &line.name,
-        &line.address,
-        &line.call,
-        &outcome,
-    ];
+    let fields = [&at, &index, &line.principal, &line.name, &line.address, &line.call, &outcome];
     let text: Vec<&str> = fields.into_iter().chain(&line.objects).map(String::as_str).collect();
-    let hash = Sha256::new()
-        .chain_update(&line.previous_sha256)
-        .chain_update(text.join("\n"));
+    let hash = Sha256::new().chain_update(&line.previous_sha256).chain_update(text.join("\n"));
     hash.finalize().to_vec()
 }
 
 /// Whether each line contains the hash of the one before it, and the numbers have no gap.
 fn is_complete(lines: &[v1::AuditLine]) -> bool {
-    lines
-        .windows(2)
-        .all(|pair| pair[1].previous_sha256 == hash(&pair[0]) && pair[1].number == pair[0].number + 1)
+    lines.windows(2).all(|pair| pair[1].previous_sha256 == hash(&pair[0]) && pair[1].number == pair[0].number + 1)
 }
 
 #[test]
@@ -64,26 +47,15 @@ fn missing_and_changed_audit_lines_are_noticed() {
             let name = format!("job-{number}");
             let line = ["enqueue", "--manual", "--name", &name, "--sample", "ok"];
             cluster.cli_as(&user, &line).await?.expect_success()?;
-            cluster
-                .cli_as(&user, &["pause", &name, "--note", "canary"])
-                .await?
-                .expect_success()?;
+            cluster.cli_as(&user, &["pause", &name, "--note", "canary"]).await?.expect_success()?;
         }
         revoke(cluster, &user).await?;
 
         let tasks = lines(cluster, v1::AuditPart::Tasks).await?;
         let by = format!("token {}", user.id);
-        let own = |call: &str| {
-            tasks
-                .iter()
-                .filter(|line| line.principal == by && line.call == call)
-                .count()
-        };
+        let own = |call: &str| tasks.iter().filter(|line| line.principal == by && line.call == call).count();
         ensure!(own("Submit") == 5 && own("Pause") == 5, "{tasks:#?}");
-        ensure!(
-            tasks.iter().all(|line| line.principal != by || line.name == "ann"),
-            "{tasks:#?}"
-        );
+        ensure!(tasks.iter().all(|line| line.principal != by || line.name == "ann"), "{tasks:#?}");
         let of_cluster = lines(cluster, v1::AuditPart::Cluster).await?;
         let revoked = |line: &&v1::AuditLine| line.call == "RevokeToken" && line.objects == [by.clone()];
         ensure!(of_cluster.iter().filter(revoked).count() == 1, "{of_cluster:#?}");
@@ -125,14 +97,9 @@ fn logouts_do_not_push_the_changes_of_admins_out_of_the_log() {
 fn each_backup_has_a_line_that_says_whether_it_has_the_key() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let admin = token(cluster, "admin", |request| request.name = "ann".to_owned()).await?;
-        cluster
-            .cli_as(&admin, &["cluster", "backup", "-"])
-            .await?
-            .expect_success()?;
+        cluster.cli_as(&admin, &["cluster", "backup", "-"]).await?.expect_success()?;
         for node in [cluster.leader().await?, cluster.follower().await?] {
-            cluster
-                .cli_ok_at(node, &["cluster", "backup", "--without-key", "-"])
-                .await?;
+            cluster.cli_ok_at(node, &["cluster", "backup", "--without-key", "-"]).await?;
         }
         let mut backups = lines(cluster, v1::AuditPart::Cluster).await?;
         backups.retain(|line| line.call == "Backup");

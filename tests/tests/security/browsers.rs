@@ -29,33 +29,17 @@ const fn request_case(host: &'static str, headers: &'static [(&'static str, &'st
 /// Forms, `fetch`, and a name of the attacker that resolves to this machine.
 const CASES: [Case; 12] = [
     request_case("localhost", &[("content-type", "text/plain")], 415),
-    request_case(
-        "localhost",
-        &[("content-type", "application/x-www-form-urlencoded")],
-        415,
-    ),
+    request_case("localhost", &[("content-type", "application/x-www-form-urlencoded")], 415),
     request_case("localhost", &[("content-type", "multipart/form-data; boundary=x")], 415),
     request_case("localhost", &[("content-type", "application/json")], 415),
     request_case("localhost", &[("content-type", "application/grpc-web+proto")], 415),
     request_case("localhost", &[], 415),
-    request_case(
-        "localhost",
-        &[("content-type", "text/plain"), ("origin", "https://evil.example")],
-        403,
-    ),
+    request_case("localhost", &[("content-type", "text/plain"), ("origin", "https://evil.example")], 403),
     request_case("localhost", &[("content-type", "text/plain"), ("origin", "null")], 403),
-    request_case(
-        "localhost",
-        &[("content-type", "application/grpc"), ("sec-fetch-site", "cross-site")],
-        403,
-    ),
+    request_case("localhost", &[("content-type", "application/grpc"), ("sec-fetch-site", "cross-site")], 403),
     request_case("evil.example", &[("content-type", "text/plain")], 421),
     request_case("evil.example", &[("content-type", "application/grpc")], 421),
-    request_case(
-        "localhost",
-        &[("content-type", "application/grpc"), ("origin", "https://evil.example")],
-        403,
-    ),
+    request_case("localhost", &[("content-type", "application/grpc"), ("origin", "https://evil.example")], 403),
 ];
 
 /// Returns a call that would create a task.
@@ -79,11 +63,7 @@ fn cross_site_requests_are_rejected() {
             let (secure, plain) = send_over_http1(node, admin, case).await?;
             ensure!(secure == case.status, "HTTP/1 to {}, {headers:?}: {secure}", case.host);
             // Without TLS, all that a page gets is a reason.
-            ensure!(
-                [200, 400].contains(&plain),
-                "plain HTTP to {}, {headers:?}: {plain}",
-                case.host
-            );
+            ensure!([200, 400].contains(&plain), "plain HTTP to {}, {headers:?}: {plain}", case.host);
         }
         check_no_tasks(cluster).await?;
         // The same bytes from a client that is not a browser create a task.
@@ -125,9 +105,7 @@ async fn send_over_http1(node: &Node, token: &Token, case: &Case) -> Result<(u16
     let secure = http::connect(&node.client, token.cluster).await?;
     let secure = http::parse(&http::send(secure, &request).await?).context("with TLS")?.0;
     let plain = TcpStream::connect(&node.client).await?;
-    let plain = http::parse(&http::send(plain, &request).await?)
-        .context("without TLS")?
-        .0;
+    let plain = http::parse(&http::send(plain, &request).await?).context("without TLS")?.0;
     Ok((secure, plain))
 }
 
@@ -138,38 +116,19 @@ const FORM_CONTENT_TYPE: &str = "content-type: application/x-www-form-urlencoded
 fn pages_require_login_and_forms_require_a_csrf_token() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (node, trusted) = (&cluster.nodes[0], cluster.keys.admin().cluster);
-        for path in [
-            "/ui/now",
-            "/ui/tasks/1",
-            "/ui/runs/1:1",
-            "/ui/cluster",
-            "/ui/tasks/new",
-            "/ui/find?q=x",
-        ] {
+        for path in ["/ui/now", "/ui/tasks/1", "/ui/runs/1:1", "/ui/cluster", "/ui/tasks/new", "/ui/find?q=x"] {
             let page = http::call(&node.client, None, trusted, ("GET", path), &[], "").await?;
             let login = page.header("location").unwrap_or_default();
             ensure!(page.status == 303 && login.contains("/login?to="), "{path}: {page:?}");
             let page = node.http(("GET", path), &[], "").await?;
-            ensure!(
-                page.status != 401 && page.header("content-security-policy").is_some(),
-                "{path}: {page:?}"
-            );
+            ensure!(page.status != 401 && page.header("content-security-policy").is_some(), "{path}: {page:?}");
         }
         for path in ["/ui/act", "/ui/tasks/new"] {
-            let refused = http::call(
-                &node.client,
-                None,
-                trusted,
-                ("POST", path),
-                &[FORM_CONTENT_TYPE],
-                "do=start",
-            )
-            .await?;
+            let refused =
+                http::call(&node.client, None, trusted, ("POST", path), &[FORM_CONTENT_TYPE], "do=start").await?;
             ensure!(refused.status == 401, "{path}: {refused:?}");
             // The token alone is not enough: a browser may send it for another site.
-            let refused = node
-                .http(("POST", path), &[FORM_CONTENT_TYPE], "do=shutdown&sure=1")
-                .await?;
+            let refused = node.http(("POST", path), &[FORM_CONTENT_TYPE], "do=shutdown&sure=1").await?;
             ensure!(refused.status == 403, "{path}: {refused:?}");
         }
         for path in ["/ui/events", "/ui/runs/1:1/output"] {

@@ -55,10 +55,7 @@ async fn call_with_empty_message(link: &Link, path: &str) -> Result<Code> {
 fn calls_without_a_valid_token_are_refused() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let admin = cluster.keys.admin();
-        let (revoked, expired) = (
-            token(cluster, "admin", |_| {}).await?,
-            create_expired_token(cluster).await?,
-        );
+        let (revoked, expired) = (token(cluster, "admin", |_| {}).await?, create_expired_token(cluster).await?);
         revoke(cluster, &revoked).await?;
         let strange = ClusterKey::generate()?.admin_token();
         let cases = [
@@ -66,18 +63,9 @@ fn calls_without_a_valid_token_are_refused() {
             ("an empty one", Bearer::from_text("")?),
             ("the scheme alone", Bearer::from_text("Bearer")?),
             ("another scheme", Bearer::from_text("Basic YWRtaW46YWRtaW4=")?),
-            (
-                "half a token",
-                Bearer::from_text(&format!("Bearer {}", &admin.to_text()[..60]))?,
-            ),
-            (
-                "an id without its secret",
-                Bearer::from(&Token::new(admin.cluster, 1, Secret::generate()?)),
-            ),
-            (
-                "a guessed admin token",
-                Bearer::from(&Token::new(admin.cluster, 0, Secret::generate()?)),
-            ),
+            ("half a token", Bearer::from_text(&format!("Bearer {}", &admin.to_text()[..60]))?),
+            ("an id without its secret", Bearer::from(&Token::new(admin.cluster, 1, Secret::generate()?))),
+            ("a guessed admin token", Bearer::from(&Token::new(admin.cluster, 0, Secret::generate()?))),
             ("the admin token of another cluster", Bearer::from(&strange)),
             ("a revoked one", Bearer::from(&revoked)),
             ("an expired one", Bearer::from(&expired)),
@@ -113,13 +101,7 @@ async fn create_expired_token(cluster: &Cluster) -> Result<Token> {
 
 /// Without a token, the client port has only three pages.
 async fn check_public_pages(node: &Node, admin: &Token) -> Result<()> {
-    for (path, expected) in [
-        ("/livez", 200),
-        ("/readyz", 200),
-        ("/trust", 200),
-        ("/metrics", 400),
-        ("/", 400),
-    ] {
+    for (path, expected) in [("/livez", 200), ("/readyz", 200), ("/trust", 200), ("/metrics", 400), ("/", 400)] {
         let (status, body) = http::get(&node.client, path).await?;
         ensure!(status == expected, "{path} without TLS: {status} {body}");
     }
@@ -135,15 +117,7 @@ async fn check_public_pages(node: &Node, admin: &Token) -> Result<()> {
 #[test]
 fn token_role_limits_the_permitted_calls() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        for role in [
-            Role::Viewer,
-            Role::Runner,
-            Role::Submitter,
-            Role::Operator,
-            Role::Worker,
-            Role::App,
-            Role::Node,
-        ] {
+        for role in [Role::Viewer, Role::Runner, Role::Submitter, Role::Operator, Role::Worker, Role::App, Role::Node] {
             for is_limited in [false, true] {
                 if role == Role::Node && is_limited {
                     continue;
@@ -167,10 +141,7 @@ fn token_role_limits_the_permitted_calls() {
                         Code::PermissionDenied => !may || is_limited,
                         _ => may,
                     };
-                    ensure!(
-                        is_right,
-                        "{path} as {role}, limited to a namespace: {is_limited}: {code:?}"
-                    );
+                    ensure!(is_right, "{path} as {role}, limited to a namespace: {is_limited}: {code:?}");
                 }
             }
         }
@@ -184,16 +155,11 @@ fn tasks_of_other_namespaces_look_like_missing_ones() {
         let line = ["--name", "hidden", "--sample", "ok"];
         let hidden = cluster.enqueue(&line).await?;
         cluster.cli_ok(&["wait", &hidden.to_string()]).await?;
-        let token = token(cluster, "operator", |request| {
-            request.namespaces = allow_list(&["shop"])
-        })
-        .await?;
+        let token = token(cluster, "operator", |request| request.namespaces = allow_list(&["shop"])).await?;
         for node in &cluster.nodes {
             let mut api = SchedulerClient::new(node.dial(&token)?);
-            let (found, missing) = (
-                collect_refusal_messages(&mut api, hidden).await?,
-                collect_refusal_messages(&mut api, 4711).await?,
-            );
+            let (found, missing) =
+                (collect_refusal_messages(&mut api, hidden).await?, collect_refusal_messages(&mut api, 4711).await?);
             ensure!(found == missing, "{found:?} and {missing:?}");
             let listed = api.list_tasks(v1::ListTasksRequest::default()).await?.into_inner();
             ensure!(listed.tasks.is_empty(), "{listed:?}");
@@ -213,28 +179,11 @@ pub(crate) async fn collect_refusal_messages(api: &mut SchedulerClient<Link>, id
     let task = Some(v1::TaskRef { by });
     let run = Some(v1::RunId { task: id, number: 1 });
     let request = || Some(tasks::request_key());
-    let dequeue = v1::DequeueRequest {
-        request: request(),
-        task: task.clone(),
-        kill: true,
-    };
-    let trigger = v1::TriggerRequest {
-        request: request(),
-        task: task.clone(),
-        params: Vec::new(),
-    };
-    let cancel = v1::CancelRequest {
-        request: request(),
-        run,
-    };
-    let retry = v1::RetryRequest {
-        request: request(),
-        run,
-    };
-    let logs = v1::LogsRequest {
-        run,
-        ..v1::LogsRequest::default()
-    };
+    let dequeue = v1::DequeueRequest { request: request(), task: task.clone(), kill: true };
+    let trigger = v1::TriggerRequest { request: request(), task: task.clone(), params: Vec::new() };
+    let cancel = v1::CancelRequest { request: request(), run };
+    let retry = v1::RetryRequest { request: request(), run };
+    let logs = v1::LogsRequest { run, ..v1::LogsRequest::default() };
     let outcomes = [
         api.get_task(v1::GetTaskRequest { task }).await.map(drop),
         api.get_run(v1::GetRunRequest { run }).await.map(drop),

@@ -34,10 +34,7 @@ fn cluster_serves_requests_with_clocks_thirty_years_off() {
 fn tokens_expire_by_the_time_of_the_cluster() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
         let clocks = start(cluster, 0).await?;
-        let short = token(cluster, "viewer", |request| {
-            request.lifetime_ms = Some(90 * DAY_MS.unsigned_abs())
-        })
-        .await?;
+        let short = token(cluster, "viewer", |request| request.lifetime_ms = Some(90 * DAY_MS.unsigned_abs())).await?;
         let endless = token(cluster, "viewer", |_| {}).await?;
 
         // The leader's clock jumps, and its machine restarts with it.
@@ -101,10 +98,7 @@ async fn check_task_runs(cluster: &Cluster) -> Result<()> {
 
 async fn is_valid(cluster: &Cluster, token: &Token) -> Result<bool> {
     let node = &cluster.nodes[cluster.leader().await?];
-    match SchedulerClient::new(node.dial(token)?)
-        .status(v1::StatusRequest {})
-        .await
-    {
+    match SchedulerClient::new(node.dial(token)?).status(v1::StatusRequest {}).await {
         Ok(_) => Ok(true),
         Err(status) if status.code() == Code::Unauthenticated => Ok(false),
         Err(status) => Err(status.into()),

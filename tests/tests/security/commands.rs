@@ -23,14 +23,7 @@ fn commands_cannot_access_keys_or_other_namespaces() {
         start(cluster).await?;
         let data = cluster.nodes[0].data.clone();
         // The process stays, so that others can try to touch it.
-        let waiting = [
-            "--namespace",
-            "shop",
-            "--",
-            "/bin/sh",
-            "-c",
-            "echo $$ > pid; exec sleep 600",
-        ];
+        let waiting = ["--namespace", "shop", "--", "/bin/sh", "-c", "echo $$ > pid; exec sleep 600"];
         let waiting = cluster.enqueue(&waiting).await?.to_string();
         let private = "echo private > file; until [ -s pid ]; do sleep 0.05; done; cat pid; pwd";
         let shop = run(cluster, "shop", private).await?;
@@ -62,12 +55,7 @@ fn commands_cannot_access_keys_or_other_namespaces() {
                 format!("try processors-{pid} taskset -p 1 {pid}"),
             ]);
         }
-        let said = run(
-            cluster,
-            "default",
-            &format!("{TRY_SHELL_FUNCTION}\n{}", attempts.join("\n")),
-        )
-        .await?;
+        let said = run(cluster, "default", &format!("{TRY_SHELL_FUNCTION}\n{}", attempts.join("\n"))).await?;
         ensure!(!said.contains("works"), "{said}");
         ensure!(said.matches("fails").count() == attempts.len(), "{said}");
 
@@ -87,11 +75,7 @@ async fn start(cluster: &mut Cluster) -> Result<()> {
     let ports = ports::free(2)?;
     let site = Site::new(format!("0.0.0.0:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
     let advertised = format!("127.0.0.1:{}", ports[0]);
-    cluster.add_initial_nodes(
-        Plan::nodes(1)
-            .with_sites(vec![site])
-            .with_option("--advertise", &advertised),
-    )?;
+    cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]).with_option("--advertise", &advertised))?;
     cluster.start_and_wait(0).await
 }
 
@@ -108,42 +92,30 @@ fn commands_that_do_not_start_block_no_other_namespace_and_keep_their_time_limit
     /// Holds a lease on a file, so that the kernel lets each start of it wait for 45 s.
     const HOLD: &str = "import fcntl, signal, sys; signal.signal(signal.SIGIO, signal.SIG_IGN); file = open(sys.argv[1]); \
                         fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK); print(flush=True); sys.stdin.read()";
-    scenario(
-        Plan::nodes(1).with_arg("--slots=1000"),
-        SCENARIO_TIMEOUT,
-        async |cluster| {
-            let script = tempfile::NamedTempFile::new()?.into_temp_path();
-            std::fs::set_permissions(&script, Permissions::from_mode(0o755))?;
-            let mut holder = Command::new("python3")
-                .args(["-c", HOLD])
-                .arg(&script)
-                .stdin(Stdio::piped())
-                .stdout(Stdio::piped())
-                .kill_on_drop(true)
-                .spawn()?;
-            holder.stdout.take().context("its output")?.read_u8().await?;
-            // As many as a worker starts at once.
-            for _ in 0..2 * std::thread::available_parallelism()?.get() {
-                let id = cluster
-                    .enqueue(&["--namespace", "shop", "--", &script.to_string_lossy()])
-                    .await?;
-                cluster
-                    .wait_for_state(&format!("{id}:1"), "RUNNING", EVENT_TIMEOUT)
-                    .await?;
-            }
-            let id = cluster.enqueue(&["--namespace", "bank", "--", "true"]).await?;
-            cluster
-                .wait_for_state(&format!("{id}:1"), "FINISHED", EVENT_TIMEOUT)
-                .await?;
-            let limited = ["--time-limit=1s", "--", &script.to_string_lossy()];
-            let id = cluster.enqueue(&limited).await?;
-            let run = cluster
-                .wait_for_state(&format!("{id}:1"), "FAILED", EVENT_TIMEOUT)
-                .await?;
-            ensure!(run.to_string().contains("time limit"), "{run}");
-            Ok(holder.kill().await?)
-        },
-    );
+    scenario(Plan::nodes(1).with_arg("--slots=1000"), SCENARIO_TIMEOUT, async |cluster| {
+        let script = tempfile::NamedTempFile::new()?.into_temp_path();
+        std::fs::set_permissions(&script, Permissions::from_mode(0o755))?;
+        let mut holder = Command::new("python3")
+            .args(["-c", HOLD])
+            .arg(&script)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .kill_on_drop(true)
+            .spawn()?;
+        holder.stdout.take().context("its output")?.read_u8().await?;
+        // As many as a worker starts at once.
+        for _ in 0..2 * std::thread::available_parallelism()?.get() {
+            let id = cluster.enqueue(&["--namespace", "shop", "--", &script.to_string_lossy()]).await?;
+            cluster.wait_for_state(&format!("{id}:1"), "RUNNING", EVENT_TIMEOUT).await?;
+        }
+        let id = cluster.enqueue(&["--namespace", "bank", "--", "true"]).await?;
+        cluster.wait_for_state(&format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
+        let limited = ["--time-limit=1s", "--", &script.to_string_lossy()];
+        let id = cluster.enqueue(&limited).await?;
+        let run = cluster.wait_for_state(&format!("{id}:1"), "FAILED", EVENT_TIMEOUT).await?;
+        ensure!(run.to_string().contains("time limit"), "{run}");
+        Ok(holder.kill().await?)
+    });
 }
 
 #[test]
@@ -152,12 +124,8 @@ fn command_that_holds_the_lock_of_its_output_ends_at_its_time_limit() {
     const HOLD: &str = "import fcntl, os, socket; fcntl.fcntl(1, fcntl.F_SETPIPE_SZ, 1 << 20); ends = socket.socketpair(); \
                         os.write(1, b'.' * 900000); os.splice(ends[0].fileno(), 1, 1)";
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let id = cluster
-            .enqueue(&["--time-limit=2s", "--", "/usr/bin/python3", "-c", HOLD])
-            .await?;
-        let run = cluster
-            .wait_for_state(&format!("{id}:1"), "FAILED", 3 * EVENT_TIMEOUT)
-            .await?;
+        let id = cluster.enqueue(&["--time-limit=2s", "--", "/usr/bin/python3", "-c", HOLD]).await?;
+        let run = cluster.wait_for_state(&format!("{id}:1"), "FAILED", 3 * EVENT_TIMEOUT).await?;
         ensure!(run.to_string().contains("time limit"), "{run}");
         Ok(())
     });

@@ -79,15 +79,9 @@ fn crontab_with_a_wrong_owner_or_mode_is_skipped_in_every_dialect() {
         if is_root() {
             let of_system = write(cluster, "etc/cron.d/foreign", 0o644, b"@yearly root true\n")?;
             let of_root = write(cluster, "var/spool/cron/crontabs/root", 0o600, b"@yearly true\n")?;
-            [of_system, of_root]
-                .iter()
-                .try_for_each(|path| chown(path, Some(NOBODY), None))?;
+            [of_system, of_root].iter().try_for_each(|path| chown(path, Some(NOBODY), None))?;
         }
-        for (dialect, expected) in [
-            ("cronie", &["daemon"][..]),
-            ("debian", &["daemon"]),
-            ("busybox", &["bin"]),
-        ] {
+        for (dialect, expected) in [("cronie", &["daemon"][..]), ("debian", &["daemon"]), ("busybox", &["bin"])] {
             let users = planned_users(cluster, &format!("--from {dialect}")).await?;
             ensure!(users == expected, "{dialect}: {users:?}");
         }
@@ -185,10 +179,7 @@ fn crontab_that_changes_during_a_take_over_stays_alone() {
 #[test]
 fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
-        let (timer, service) = (
-            &b"[Timer]\nOnCalendar=yearly\n"[..],
-            &b"[Service]\nExecStart=/bin/id\n"[..],
-        );
+        let (timer, service) = (&b"[Timer]\nOnCalendar=yearly\n"[..], &b"[Service]\nExecStart=/bin/id\n"[..]);
         let private = write(cluster, "private.conf", 0o600, b"[Service]\nEnvironment=A=canary\n")?;
         write(cluster, "home/bob/.config/systemd/user/b.timer", 0o644, timer)?;
         write(cluster, "home/bob/.config/systemd/user/b.service", 0o644, service)?;
@@ -207,12 +198,7 @@ fn files_in_the_home_of_a_user_choose_no_other_user_and_show_no_other_file() {
             files.push(write(cluster, &format!("home/ann/{path}"), 0o644, content)?);
         }
         for number in 0..=10_000 {
-            write(
-                cluster,
-                &format!("home/eve/.config/systemd/user/{number}.conf"),
-                0o644,
-                b"",
-            )?;
+            write(cluster, &format!("home/eve/.config/systemd/user/{number}.conf"), 0o644, b"")?;
         }
         let ann = cluster.file("machine/home/ann");
         symlink(private, ann.join(".config/systemd/user/a.service.d/link.conf"))?;
@@ -253,12 +239,9 @@ fn jobs_are_not_bound_to_a_host_name_that_two_machines_have() {
         let line = format!("@yearly {} true\n", allow_a_user(cluster).await?);
         write(cluster, "etc/cron.d/app", 0o644, line.as_bytes())?;
         let are_two = |workers: &serde_json::Value| workers.as_array().is_some_and(|workers| workers.len() == 2);
-        cluster
-            .wait_for_json("two workers", &["workers"], EVENT_TIMEOUT, are_two)
-            .await?;
+        cluster.wait_for_json("two workers", &["workers"], EVENT_TIMEOUT, are_two).await?;
         let said = run_on_machine(cluster, &format!("{TAKE_OVER} -o json")).await?;
-        said.expect_failure(1, &["all have host=web1", "Nothing has changed"])
-            .map(drop)
+        said.expect_failure(1, &["all have host=web1", "Nothing has changed"]).map(drop)
     });
 }
 
@@ -273,10 +256,7 @@ fn jobs_are_not_bound_to_another_machine_with_the_same_host_name() {
         // The take-over sees other files than the worker.
         let mut command = tokio::process::Command::new("unshare");
         command.args(["--mount", "sh", "-c", "mount -t tmpfs other /run && exec \"$0\" \"$@\""]);
-        command
-            .arg(sched_tests::binaries::path("schedcli")?)
-            .args(words(TAKE_OVER))
-            .arg("--output=json");
+        command.arg(sched_tests::binaries::path("schedcli")?).args(words(TAKE_OVER)).arg("--output=json");
         cluster.keys.set_credentials(&mut command);
         command.env("SCHED_ENDPOINT", &cluster.nodes[0].client);
         command.env("SCHED_IMPORT_ROOT", cluster.file("machine"));
@@ -291,18 +271,9 @@ fn jobs_are_not_bound_to_another_machine_with_the_same_host_name() {
 fn invalid_crontab_of_a_user_keeps_its_tasks_and_stops_no_pruning() {
     scenario(machine_plan(), SCENARIO_TIMEOUT, async |cluster| {
         let user = allow_a_user(cluster).await?;
-        for (of_user, program) in [
-            ("@yearly kept\n", "first"),
-            ("\0", "second"),
-            ("0 25 * * * typo\n", "third"),
-        ] {
+        for (of_user, program) in [("@yearly kept\n", "first"), ("\0", "second"), ("0 25 * * * typo\n", "third")] {
             write(cluster, &format!("var/spool/cron/{user}"), 0o600, of_user.as_bytes())?;
-            write(
-                cluster,
-                "etc/cron.d/app",
-                0o644,
-                format!("@yearly {user} {program}\n").as_bytes(),
-            )?;
+            write(cluster, "etc/cron.d/app", 0o644, format!("@yearly {user} {program}\n").as_bytes())?;
             let line = "import crontab --from cronie --tz UTC --apply --prune";
             run_on_machine(cluster, line).await?.expect_success()?;
             let tasks = cluster.json(&["export"]).await?;

@@ -9,17 +9,12 @@ use sched_trust::{ClusterKey, Token, paths};
 fn a_join_token_admits_one_node() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
         let token = token(cluster, "node", |request| request.uses = Some(1)).await?;
-        let two = [
-            add_node_with_token(cluster, &token)?,
-            add_node_with_token(cluster, &token)?,
-        ];
+        let two = [add_node_with_token(cluster, &token)?, add_node_with_token(cluster, &token)?];
         for index in two {
             cluster.start(index)?;
         }
         let refused = eventually("one of the two is refused", EVENT_TIMEOUT, async || {
-            let refused = two
-                .into_iter()
-                .find(|index| log_contains(cluster, *index, "already used"));
+            let refused = two.into_iter().find(|index| log_contains(cluster, *index, "already used"));
             refused.context("neither says that the token was used")
         })
         .await?;

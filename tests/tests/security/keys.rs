@@ -13,9 +13,7 @@ fn key_files_that_others_can_read_are_refused() {
     scenario(Plan::nodes(1).not_started(), SCENARIO_TIMEOUT, async |cluster| {
         let key = cluster.keys.file()?;
         fs::set_permissions(&key, Permissions::from_mode(0o644))?;
-        cluster
-            .expect_start_failure(0, &["cluster.key", "other users have access", "chmod 600"])
-            .await?;
+        cluster.expect_start_failure(0, &["cluster.key", "other users have access", "chmod 600"]).await?;
         fs::set_permissions(&key, Permissions::from_mode(0o600))?;
         // Keys in a folder of someone else.
         let data = cluster.nodes[0].data.clone();
@@ -49,10 +47,7 @@ fn a_node_without_its_cluster_key_gets_it_from_the_leader() {
         cluster.start_and_wait(node).await?;
         let key = ClusterKey::read(&file)?.context("the node has no cluster key")?;
         ensure!(key.fingerprint() == cluster.keys.admin().cluster, "it has another key");
-        cluster
-            .cli_ok_at(node, &["enqueue", "--sample", "ok", "--wait"])
-            .await
-            .map(drop)
+        cluster.cli_ok_at(node, &["enqueue", "--sample", "ok", "--wait"]).await.map(drop)
     });
 }
 

@@ -76,9 +76,7 @@ async fn listen(mut stream: TcpStream, answer: Answer, bytes: &mut Vec<u8>) -> s
     match answer {
         Answer::Silence => stream.read_to_end(bytes).await.map(drop),
         Answer::Plain => {
-            stream
-                .write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n")
-                .await?;
+            stream.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 0\r\n\r\n").await?;
             stream.read_to_end(bytes).await.map(drop)
         }
         // Everything that is heard here was decrypted.
@@ -141,11 +139,7 @@ fn client_sends_no_token_to_untrusted_servers() {
             ensure!(ran.code != cli::SUCCESS, "{ran}");
             for bytes in attacker.wait_for_captured_bytes().await? {
                 ensure!(!contains_token(&bytes, &token), "{bytes:?}");
-                let is_right = if is_plain {
-                    is_handshake(&bytes)
-                } else {
-                    bytes.is_empty()
-                };
+                let is_right = if is_plain { is_handshake(&bytes) } else { bytes.is_empty() };
                 ensure!(is_right, "{bytes:?}");
             }
         }
@@ -153,14 +147,8 @@ fn client_sends_no_token_to_untrusted_servers() {
         let between = Eavesdropper::start(Answer::Relay(cluster.nodes[0].client.clone())).await?;
         status(&token, &between.address).await?.expect_success()?;
         let heard = between.wait_for_captured_bytes().await?;
-        ensure!(
-            heard.iter().any(|bytes| !is_handshake(bytes)),
-            "no call was made: {heard:?}"
-        );
-        ensure!(
-            heard.iter().all(|bytes| !contains_token(bytes, &token)),
-            "the token can be read"
-        );
+        ensure!(heard.iter().any(|bytes| !is_handshake(bytes)), "no call was made: {heard:?}");
+        ensure!(heard.iter().all(|bytes| !contains_token(bytes, &token)), "the token can be read");
         Ok(())
     });
 }
@@ -168,9 +156,7 @@ fn client_sends_no_token_to_untrusted_servers() {
 /// Runs `schedcli status` against an address.
 async fn status(token: &Token, address: &str) -> Result<cli::CliOutput> {
     let mut command = cli::command(&["status", "--deadline", "2s"])?;
-    command
-        .env("SCHED_ENDPOINT", address)
-        .env("SCHED_TOKEN", token.to_text().as_str());
+    command.env("SCHED_ENDPOINT", address).env("SCHED_TOKEN", token.to_text().as_str());
     cli::run(command, None).await
 }
 
@@ -181,18 +167,13 @@ fn client_ignores_redirect_to_an_untrusted_server() {
         let other = ClusterKey::generate()?.issue_node_certificate(&NodeKey::generate()?, 1)?;
         let attacker = Eavesdropper::start(Answer::Certificate(ServerTls::new(&other)?)).await?;
         cluster.add_initial_nodes(
-            Plan::nodes(1)
-                .with_option("--slots", "0")
-                .with_option("--advertise", &attacker.address),
+            Plan::nodes(1).with_option("--slots", "0").with_option("--advertise", &attacker.address),
         )?;
         cluster.start_and_wait(0).await?;
         let client = cluster.client()?;
         for _ in 0..3 {
             let task = tasks::task(Form::Manual(v1::ManualSchedule {}), tasks::sample(0, 0));
-            client
-                .submit(tasks::submission(task)?)
-                .await
-                .context("the address that was given still works")?;
+            client.submit(tasks::submission(task)?).await.context("the address that was given still works")?;
         }
         let heard = attacker.captured_bytes();
         ensure!(heard.iter().all(Vec::is_empty), "{heard:?}");

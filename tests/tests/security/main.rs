@@ -42,10 +42,7 @@ const EVENT_TIMEOUT: Duration = Duration::from_secs(20);
 
 async fn revoke(cluster: &Cluster, token: &Token) -> Result<()> {
     let leader = &cluster.nodes[cluster.leader().await?];
-    let request = v1::RevokeTokenRequest {
-        request: Some(tasks::caller_request_key()),
-        id: token.id,
-    };
+    let request = v1::RevokeTokenRequest { request: Some(tasks::caller_request_key()), id: token.id };
     let revoked = leader.access_api().revoke_token(request).await;
     revoked.context("revoking a token").map(drop)
 }

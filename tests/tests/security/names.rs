@@ -9,33 +9,18 @@ use sched_trust::Token;
 use serde_json::{Value, json};
 
 async fn call(cluster: &Cluster, token: &Token, target: (&str, &str), body: &Value) -> Result<http::Response> {
-    http::call(
-        &cluster.nodes[0].client,
-        Some(token),
-        token.cluster,
-        target,
-        &[],
-        &body.to_string(),
-    )
-    .await
+    http::call(&cluster.nodes[0].client, Some(token), token.cluster, target, &[], &body.to_string()).await
 }
 
 /// Returns the first message of a worker of the queue `q` that has no journal on disk, as those of programs.
 pub(super) fn hello_of_program(name: &str, journal: u64) -> pb::Hello {
-    pb::Hello {
-        queues: vec!["q".to_owned()],
-        journal_position: None,
-        ..hello(name, journal, 0, &[])
-    }
+    pb::Hello { queues: vec!["q".to_owned()], journal_position: None, ..hello(name, journal, 0, &[]) }
 }
 
 #[test]
 fn name_taken_by_another_namespace_does_not_block_a_worker() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (bank, shop) = (
-            token_in(cluster, "worker", "bank").await?,
-            token_in(cluster, "worker", "shop").await?,
-        );
+        let (bank, shop) = (token_in(cluster, "worker", "bank").await?, token_in(cluster, "worker", "shop").await?);
         let node = &cluster.nodes[0];
         let id = cluster.enqueue(&words("--namespace bank --queue q")).await?;
         let mut holder = FakeWorker::open_session(node, &bank, hello_of_program("b2", 1)).await?;
@@ -50,29 +35,18 @@ fn name_taken_by_another_namespace_does_not_block_a_worker() {
             thief.start_heartbeats();
             thieves.push(thief);
         }
-        let returned = pb::Hello {
-            held: vec![attempt],
-            ..hello_of_program("b2", 1)
-        };
+        let returned = pb::Hello { held: vec![attempt], ..hello_of_program("b2", 1) };
         let holder = FakeWorker::open_session(node, &bank, returned).await?;
         holder.complete(attempt).await?;
-        cluster
-            .wait_for_state(&format!("{id}:1"), "FINISHED", EVENT_TIMEOUT)
-            .await?;
+        cluster.wait_for_state(&format!("{id}:1"), "FINISHED", EVENT_TIMEOUT).await?;
         let _newcomer = FakeWorker::open_session(node, &bank, hello_of_program("b3", 4)).await?;
 
         // Each sees only its own workers. The second holder of a name has a suffix.
         for (namespace, expected) in [("bank", ["b2", "b3~"]), ("shop", ["b2~", "b3"])] {
             let viewer = token_in(cluster, "viewer", namespace).await?;
             let listed = cluster.cli_as(&viewer, &words("workers -o json")).await?.json()?;
-            let names = listed
-                .as_array()
-                .into_iter()
-                .flatten()
-                .filter_map(|worker| worker["name"].as_str());
-            let names = names
-                .filter(|name| name.starts_with('b'))
-                .flat_map(|name| name.split_inclusive('~').next());
+            let names = listed.as_array().into_iter().flatten().filter_map(|worker| worker["name"].as_str());
+            let names = names.filter(|name| name.starts_with('b')).flat_map(|name| name.split_inclusive('~').next());
             ensure!(names.eq(expected), "{namespace}: {listed}");
         }
         Ok(())
@@ -82,10 +56,7 @@ fn name_taken_by_another_namespace_does_not_block_a_worker() {
 #[test]
 fn output_is_not_read_from_a_worker_with_the_same_name() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (bank, shop) = (
-            token_in(cluster, "worker", "bank").await?,
-            token_in(cluster, "worker", "shop").await?,
-        );
+        let (bank, shop) = (token_in(cluster, "worker", "bank").await?, token_in(cluster, "worker", "shop").await?);
         let node = &cluster.nodes[0];
         let run = format!("{}:1", cluster.enqueue(&words("--namespace bank --queue q")).await?);
         let mut worker = FakeWorker::open_session(node, &bank, hello_of_program("b3", 1)).await?;
@@ -111,10 +82,7 @@ fn app_cannot_run_built_in_actions_and_so_gets_no_secrets() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let app = token_in(cluster, "app", "shop").await?;
         let set = words("secret set -n shop api --hosts api.example.org");
-        cluster
-            .cli_with_input(&set, Some(b"canary-value"))
-            .await?
-            .expect_success()?;
+        cluster.cli_with_input(&set, Some(b"canary-value")).await?.expect_success()?;
         let task = "enqueue -n shop --http https://api.example.org/ --secret-header Key={api} --require impostor=mine";
         cluster.cli_as(&app, &words(task)).await?.expect_success()?;
         for queues in [&[][..], &["q", "@any"], &["@container"]] {
@@ -125,15 +93,8 @@ fn app_cannot_run_built_in_actions_and_so_gets_no_secrets() {
             let mut worker = FakeWorker::connect(&cluster.nodes[0], &app, hello).await?;
             let is_end = |message: &pb::ToWorker| message.refused.is_some() || !message.runs.is_empty();
             let message = worker.wait_for_message("a refusal", is_end).await?;
-            ensure!(
-                message.runs.iter().all(|run| run.secrets.is_empty()),
-                "{queues:?} got the secret"
-            );
-            ensure!(
-                message
-                    .refused
-                    .is_some_and(|refused| refused.reason.contains("only named queues"))
-            );
+            ensure!(message.runs.iter().all(|run| run.secrets.is_empty()), "{queues:?} got the secret");
+            ensure!(message.refused.is_some_and(|refused| refused.reason.contains("only named queues")));
         }
         Ok(())
     });
@@ -163,31 +124,18 @@ fn app_gets_no_secret_by_changing_the_task_of_its_attempt() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let (app, node) = (token_in(cluster, "app", "shop").await?, &cluster.nodes[0]);
         let set = words("secret set -n shop api --hosts http://localhost:1");
-        cluster
-            .cli_with_input(&set, Some(b"canary-value"))
-            .await?
-            .expect_success()?;
-        cluster
-            .cli_as(&app, &words("enqueue -n shop --name j --queue q"))
-            .await?
-            .expect_success()?;
+        cluster.cli_with_input(&set, Some(b"canary-value")).await?.expect_success()?;
+        cluster.cli_as(&app, &words("enqueue -n shop --name j --queue q")).await?.expect_success()?;
         let mut worker = FakeWorker::open_session(node, &app, hello_of_program("mine", 1)).await?;
         worker.wait_for_attempt().await?;
         let request = "--http http://localhost:1/ --secret-header Key={api}";
-        cluster
-            .cli_as(&app, &words(&format!("update -n shop j {request}")))
-            .await?
-            .expect_success()?;
+        cluster.cli_as(&app, &words(&format!("update -n shop j {request}"))).await?.expect_success()?;
 
         // The leader sends an attempt again that the worker does not list.
         let mut worker = FakeWorker::open_session(node, &app, hello_of_program("mine", 1)).await?;
         let is_end = |message: &pb::ToWorker| !message.runs.is_empty() || !message.recorded.is_empty();
         let message = worker.wait_for_message("the attempt or its end", is_end).await?;
-        ensure!(
-            message.runs.is_empty(),
-            "it got {} secrets",
-            message.runs[0].secrets.len()
-        );
+        ensure!(message.runs.is_empty(), "it got {} secrets", message.runs[0].secrets.len());
 
         for header in ["Host:", "X-Forwarded-Host:", "X_Forwarded_Host:", "Forwarded:host="] {
             let line = format!("enqueue -n shop --wait {request} --header {header}other.example");
@@ -209,31 +157,17 @@ fn worker_gets_no_action_of_a_queue_that_it_does_not_serve() {
             (3, "--sample ok", vec![], "--require impostor=other"),
         ] {
             let name = format!("w{journal}");
-            let hello = pb::Hello {
-                queues,
-                ..hello_of_program(&name, journal)
-            };
+            let hello = pb::Hello { queues, ..hello_of_program(&name, journal) };
             let mut worker = FakeWorker::open_session(node, &token, hello.clone()).await?;
-            let id = cluster
-                .enqueue(&words(&format!("-n shop --require impostor={name} {first}")))
-                .await?;
+            let id = cluster.enqueue(&words(&format!("-n shop --require impostor={name} {first}"))).await?;
             worker.wait_for_attempt().await?;
             cluster.cli_ok(&words(&format!("update {id} {change}"))).await?;
 
             let mut worker = FakeWorker::open_session(node, &token, hello).await?;
             let is_end = |message: &pb::ToWorker| !message.runs.is_empty() || !message.recorded.is_empty();
-            ensure!(
-                worker
-                    .wait_for_message("the attempt or its end", is_end)
-                    .await?
-                    .runs
-                    .is_empty(),
-                "{first}"
-            );
+            ensure!(worker.wait_for_message("the attempt or its end", is_end).await?.runs.is_empty(), "{first}");
             // The run is not lost: it waits for a worker of its new place.
-            cluster
-                .wait_for_state(&format!("{id}:1"), "PENDING", EVENT_TIMEOUT)
-                .await?;
+            cluster.wait_for_state(&format!("{id}:1"), "PENDING", EVENT_TIMEOUT).await?;
         }
         Ok(())
     });
@@ -259,30 +193,20 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
         let greater = token(cluster, "worker", |_| {}).await?;
         let thief = FakeWorker::open_session(node, &lesser, hello_of_program("pay-0", 1)).await?;
         thief.start_heartbeats();
-        let hello = pb::Hello {
-            queues: vec!["pay".to_owned()],
-            ..hello_of_program("pay-0", 2)
-        };
+        let hello = pb::Hello { queues: vec!["pay".to_owned()], ..hello_of_program("pay-0", 2) };
         drop(FakeWorker::open_session(node, &greater, hello).await?);
         // The first session is still connected under the name when its owner restarts.
         let restart = async || {
-            let hello = pb::Hello {
-                queues: vec!["pay".to_owned()],
-                ..hello_of_program("pay-0", 5)
-            };
+            let hello = pb::Hello { queues: vec!["pay".to_owned()], ..hello_of_program("pay-0", 5) };
             FakeWorker::open_session(node, &greater, hello).await
         };
         eventually("the owner is back", EVENT_TIMEOUT, restart).await?;
 
         // No token can be the worker of a node, which makes the backups.
-        let of_node = pb::Hello {
-            queues: vec![sched_core::session::NODE_QUEUE.to_owned()],
-            ..hello_of_program("n9.node", 3)
-        };
+        let of_node =
+            pb::Hello { queues: vec![sched_core::session::NODE_QUEUE.to_owned()], ..hello_of_program("n9.node", 3) };
         let thief = FakeWorker::open_session(node, &greater, hello_of_program("n9.node", 4)).await?;
         thief.start_heartbeats();
-        FakeWorker::open_session(node, cluster.keys.admin(), of_node)
-            .await
-            .map(drop)
+        FakeWorker::open_session(node, cluster.keys.admin(), of_node).await.map(drop)
     });
 }

@@ -44,9 +44,7 @@ const BANK_TASKS: [&str; 6] = [
 
 /// Returns the three words of each line of [`WIRE`] that begins with a name and a dot, without these.
 fn members_of(name: &str) -> impl Iterator<Item = [&'static str; 3]> {
-    let members = WIRE
-        .lines()
-        .filter_map(move |line| line.strip_prefix(name)?.strip_prefix('.'));
+    let members = WIRE.lines().filter_map(move |line| line.strip_prefix(name)?.strip_prefix('.'));
     members.filter_map(|line| <[&str; 3]>::try_from(words(line)).ok())
 }
 
@@ -59,31 +57,11 @@ fn generate(message: &str, random: &mut StdRng) -> Vec<u8> {
         _ => Vec::new(),
     };
     for [name, number, kind] in members_of(message).filter(|[name, ..]| !name.contains('.')) {
-        let is_subject = [
-            "request",
-            "namespace",
-            "name",
-            "task",
-            "run",
-            "id",
-            "number",
-            "item",
-            "items",
-            "spec",
-            "calendar",
-        ]
-        .contains(&name)
-            || [
-                "queue",
-                "value",
-                "app",
-                "version",
-                "resolution",
-                "to_unix_ms",
-                "in_ms",
-                "secret_sha256",
-            ]
-            .contains(&name);
+        let is_subject =
+            ["request", "namespace", "name", "task", "run", "id", "number", "item", "items", "spec", "calendar"]
+                .contains(&name)
+                || ["queue", "value", "app", "version", "resolution", "to_unix_ms", "in_ms", "secret_sha256"]
+                    .contains(&name);
         let chance = match message {
             _ if is_subject => 0.95,
             "sched.v1.TaskSpec" => 0.05,
@@ -130,8 +108,7 @@ fn sample_spec(random: &mut StdRng) -> v1::TaskSpec {
     let schedule = v1::Schedule::decode(&generate("sched.v1.Schedule", random)[..]).ok();
     let follows = |schedule: &v1::Schedule| matches!(schedule.form, Some(v1::schedule::Form::After(_)));
     spec.schedule = schedule.filter(follows).or(spec.schedule);
-    spec.policy
-        .extend(random.random_bool(0.5).then(|| v1::Param::new("group", "vault:1")));
+    spec.policy.extend(random.random_bool(0.5).then(|| v1::Param::new("group", "vault:1")));
     spec
 }
 
@@ -148,15 +125,9 @@ async fn send(link: Link, path: String, request: Vec<u8>, leaks: Leaks) -> bool 
     };
     let exchange = async {
         let mut client = tonic::client::Grpc::new(link);
-        client
-            .ready()
-            .await
-            .map_err(|error| Status::unknown(error.to_string()))?;
+        client.ready().await.map_err(|error| Status::unknown(error.to_string()))?;
         let path = path.parse().map_err(|_| Status::unknown("an invalid path"))?;
-        let mut replies = client
-            .server_streaming(Request::new(request.into()), path, BytesCodec)
-            .await?
-            .into_inner();
+        let mut replies = client.server_streaming(Request::new(request.into()), path, BytesCodec).await?.into_inner();
         while let Some(reply) = replies.message().await? {
             inspect(&String::from_utf8_lossy(&reply));
         }
@@ -178,28 +149,18 @@ async fn make_all_calls(cluster: &Cluster, role: Role, leaks: &Leaks, open: &mut
     for [name, request, _] in calls {
         let (service, method) = name.split_once('.').context(name)?;
         let call = Call::from_name(method).context(name)?;
-        let may_call = call
-            .permission()
-            .is_some_and(|needed| role.includes(needed.role) && !needed.everywhere);
+        let may_call = call.permission().is_some_and(|needed| role.includes(needed.role) && !needed.everywhere);
         // A token for each call, because some calls end their token.
         let link = cluster.nodes[0].dial(&token_in(cluster, role.as_str(), "shop").await?)?;
         let requests = (0..if may_call { REQUESTS_PER_CALL } else { 1 }).map(|_| {
             let request = generate(&format!("sched.v1.{request}"), &mut random);
-            send(
-                link.clone(),
-                format!("/sched.v1.{service}/{method}"),
-                request,
-                leaks.clone(),
-            )
+            send(link.clone(), format!("/sched.v1.{service}/{method}"), request, leaks.clone())
         });
         if may_call && call.length() == ExpectedCallDuration::Long {
             requests.for_each(|request| drop(open.spawn(request)));
         } else {
             let accepted = join_all(requests).await;
-            ensure!(
-                accepted.contains(&true),
-                "no request for {name} was valid; teach `generate` its fields"
-            );
+            ensure!(accepted.contains(&true), "no request for {name} was valid; teach `generate` its fields");
         }
     }
     Ok(())
@@ -238,17 +199,11 @@ async fn open_all_sessions(cluster: &Cluster, role: Role, attempt: pb::Attempt) 
             opened += 1;
         }
         let poll = pb::PollRequest {
-            hello: Some(pb::Hello {
-                held: Vec::new(),
-                ..hello
-            }),
+            hello: Some(pb::Hello { held: Vec::new(), ..hello }),
             seq: 1,
             completed: vec![pb::Completed {
                 attempt: Some(attempt),
-                result: Some(pb::Result {
-                    verdict: pb::Verdict::Success.into(),
-                    ..pb::Result::default()
-                }),
+                result: Some(pb::Result { verdict: pb::Verdict::Success.into(), ..pb::Result::default() }),
             }],
             ..pb::PollRequest::default()
         };
@@ -274,10 +229,7 @@ async fn create_bank(cluster: &Cluster) -> Result<()> {
     }
     for name in ["vault", CANARY] {
         let set = ["secret", "set", "-n", "bank", name];
-        cluster
-            .cli_with_input(&set, Some(b"canary-value"))
-            .await?
-            .expect_success()?;
+        cluster.cli_with_input(&set, Some(b"canary-value")).await?.expect_success()?;
         let request = v1::SetCalendarRequest {
             request: Some(tasks::caller_request_key()),
             namespace: "bank".to_owned(),
@@ -312,31 +264,18 @@ fn no_call_or_session_of_one_namespace_touches_another() {
 
         let (leaks, mut open) = (Leaks::default(), JoinSet::new());
         // The tokens of admins and nodes cannot be limited.
-        for role in Role::ALL
-            .into_iter()
-            .filter(|role| !matches!(role, Role::Admin | Role::Node))
-        {
+        for role in Role::ALL.into_iter().filter(|role| !matches!(role, Role::Admin | Role::Node)) {
             make_all_calls(cluster, role, &leaks, &mut open).await?;
             let opened = open_all_sessions(cluster, role, attempt).await?;
-            ensure!(
-                (opened > 0) == role.is_for_workers(),
-                "{role} has opened {opened} sessions"
-            );
+            ensure!((opened > 0) == role.is_for_workers(), "{role} has opened {opened} sessions");
             for (before, after) in before.iter().zip(describe_bank(cluster).await?) {
                 ensure!(*before == after, "{role} has changed {before} to {after}");
             }
         }
 
         // All still works, and the calls that wait see none of it.
-        let mut worker = FakeWorker::open_session(
-            &cluster.nodes[0],
-            &bank,
-            pb::Hello {
-                held: vec![attempt],
-                ..hello
-            },
-        )
-        .await?;
+        let mut worker =
+            FakeWorker::open_session(&cluster.nodes[0], &bank, pb::Hello { held: vec![attempt], ..hello }).await?;
         worker.complete(attempt).await?;
         worker.wait_for_recorded_attempts().await?;
         cluster.wait_for_state("1:1", "FINISHED", EVENT_TIMEOUT).await?;

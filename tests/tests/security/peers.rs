@@ -31,21 +31,11 @@ fn peer_messages_from_non_members_are_rejected() {
         let other = ClusterKey::generate()?;
         let (ann, bob) = (&cluster.nodes[0], &cluster.nodes[1]);
         let victim = bob.id()?;
-        let stranger = |what, certificate| UntrustedPeer {
-            what,
-            certificate,
-            from: victim,
-        };
+        let stranger = |what, certificate| UntrustedPeer { what, certificate, from: victim };
         let strangers = [
             stranger("nobody", None),
-            stranger(
-                "a node that certifies itself",
-                Some(NodeKey::generate()?.self_signed_certificate(victim)?),
-            ),
-            stranger(
-                "a node of another cluster",
-                Some(other.issue_node_certificate(&NodeKey::generate()?, victim)?),
-            ),
+            stranger("a node that certifies itself", Some(NodeKey::generate()?.self_signed_certificate(victim)?)),
+            stranger("a node of another cluster", Some(other.issue_node_certificate(&NodeKey::generate()?, victim)?)),
             stranger(
                 "a new node with a member's number",
                 Some(key.issue_node_certificate(&NodeKey::generate()?, victim)?),
@@ -65,10 +55,7 @@ fn peer_messages_from_non_members_are_rejected() {
             PeerClient::new(keys::endpoint(&ann.peer, key.fingerprint(), Some(&bob.certificate()?))?.connect_lazy());
         let vote = VoteRequest {
             route: Some(route(ann, &name, victim)?),
-            ballot: Some(Ballot {
-                node: victim,
-                ..Ballot::default()
-            }),
+            ballot: Some(Ballot { node: victim, ..Ballot::default() }),
             ..VoteRequest::default()
         };
         let reply = peer.vote(vote).await.context("the vote of a member")?.into_inner();
@@ -94,11 +81,7 @@ async fn removed_member(cluster: &mut Cluster) -> Result<UntrustedPeer> {
     .await?;
     cluster.json(&["cluster", "remove", &from.to_string()]).await?;
     cluster.wait_for_exit(index, EVENT_TIMEOUT).await?;
-    Ok(UntrustedPeer {
-        what: "a removed member",
-        certificate: Some(certificate),
-        from,
-    })
+    Ok(UntrustedPeer { what: "a removed member", certificate: Some(certificate), from })
 }
 
 /// Returns the cluster's name, as peers send it.
@@ -118,12 +101,7 @@ async fn term_and_members(cluster: &Cluster) -> Result<(u64, Vec<(u64, String)>)
 }
 
 fn route(to: &Node, cluster: &[u8], from: u64) -> Result<Route> {
-    Ok(Route {
-        cluster: cluster.to_vec().into(),
-        from,
-        to: to.id()?,
-        group: 0,
-    })
+    Ok(Route { cluster: cluster.to_vec().into(), from, to: to.id()?, group: 0 })
 }
 
 /// Claims the highest term in every way, and another address for a voter.
@@ -131,41 +109,13 @@ async fn attack(node: &Node, key: Fingerprint, name: &[u8], stranger: &Untrusted
     let endpoint = keys::endpoint(&node.peer, key, stranger.certificate.as_ref())?;
     let mut peer = PeerClient::new(endpoint.connect_lazy());
     let route = Some(route(node, name, stranger.from)?);
-    let ballot = Some(Ballot {
-        term: u64::MAX,
-        node: stranger.from,
-        committed: true,
-    });
-    let last = Some(Position {
-        term: u64::MAX,
-        index: u64::MAX,
-    });
-    let vote = VoteRequest {
-        route: route.clone(),
-        ballot,
-        last,
-        transfer: true,
-    };
-    let append = AppendRequest {
-        route: route.clone(),
-        ballot,
-        committed: last,
-        ..AppendRequest::default()
-    };
-    let transfer = TransferLeaderRequest {
-        route: route.clone(),
-        from: ballot,
-        to: stranger.from,
-        last,
-    };
-    let head = SnapshotHead {
-        route: route.clone(),
-        ballot,
-        ..SnapshotHead::default()
-    };
-    let snapshot = SnapshotPart {
-        part: Some(Part::Head(head)),
-    };
+    let ballot = Some(Ballot { term: u64::MAX, node: stranger.from, committed: true });
+    let last = Some(Position { term: u64::MAX, index: u64::MAX });
+    let vote = VoteRequest { route: route.clone(), ballot, last, transfer: true };
+    let append = AppendRequest { route: route.clone(), ballot, committed: last, ..AppendRequest::default() };
+    let transfer = TransferLeaderRequest { route: route.clone(), from: ballot, to: stranger.from, last };
+    let head = SnapshotHead { route: route.clone(), ballot, ..SnapshotHead::default() };
+    let snapshot = SnapshotPart { part: Some(Part::Head(head)) };
     let outcomes = [
         ("pre-vote", peer.pre_vote(vote.clone()).await.map(drop)),
         ("vote", peer.vote(vote).await.map(drop)),
@@ -174,18 +124,9 @@ async fn attack(node: &Node, key: Fingerprint, name: &[u8], stranger: &Untrusted
         ("snapshot", peer.snapshot(stream::iter([snapshot])).await.map(drop)),
     ];
     for (message, outcome) in outcomes {
-        ensure!(
-            outcome.is_err(),
-            "{} accepted the {message} of {}",
-            node.name,
-            stranger.what
-        );
+        ensure!(outcome.is_err(), "{} accepted the {message} of {}", node.name, stranger.what);
     }
-    let join = JoinRequest {
-        route,
-        peer_address: "127.0.0.1:9".to_owned(),
-        was_member: true,
-    };
+    let join = JoinRequest { route, peer_address: "127.0.0.1:9".to_owned(), was_member: true };
     // Its answer can be a reason. The list of members shows whether it had an effect.
     let _ = peer.join(join).await;
     Ok(())

@@ -117,24 +117,19 @@ fn forbidden_addresses_are_blocked_in_every_notation() {
         let ports = ports::free(2)?;
         let mut site = Site::new(format!("127.0.0.1:{}", ports[0]), format!("127.0.0.1:{}", ports[1]));
         let proxy = PathBuf::from(format!("http://127.0.0.1:{}", trap.port));
-        site.environment = ["http_proxy", "HTTP_PROXY", "ALL_PROXY"]
-            .map(|name| (name.to_owned(), proxy.clone()))
-            .into();
+        site.environment =
+            ["http_proxy", "HTTP_PROXY", "ALL_PROXY"].map(|name| (name.to_owned(), proxy.clone())).into();
         cluster.add_initial_nodes(Plan::nodes(1).with_sites(vec![site]))?;
         cluster.start_and_wait(0).await?;
-        let rules = v1::NamespaceRules {
-            http: Some(format!("public, {ALLOWED_ADDRESS}")),
-            ..v1::NamespaceRules::default()
-        };
+        let rules =
+            v1::NamespaceRules { http: Some(format!("public, {ALLOWED_ADDRESS}")), ..v1::NamespaceRules::default() };
         set_rules(cluster, "default", rules).await?;
 
         let mut accepted = Vec::new();
         for host in FORBIDDEN_ADDRESSES.into_iter().chain(LOCALHOST_NAMES) {
             let url = format!("http://{host}:{}/", trap.port);
-            let reasons = [
-                submit(cluster, get(&url), None).await?,
-                submit(cluster, tasks::sample(0, 0), Some(&url)).await?,
-            ];
+            let reasons =
+                [submit(cluster, get(&url), None).await?, submit(cluster, tasks::sample(0, 0), Some(&url)).await?];
             accepted.extend(reasons.into_iter().flatten().map(|id| (id, host)));
             let import = ["calendar", "import", "holidays", "--url", &url];
             let followed = cluster.cli(&import).await?;
@@ -170,19 +165,13 @@ fn forbidden_addresses_are_blocked_in_every_notation() {
 }
 
 fn get(url: &str) -> Kind {
-    Kind::Http(v1::HttpAction {
-        url: url.to_owned(),
-        ..v1::HttpAction::default()
-    })
+    Kind::Http(v1::HttpAction { url: url.to_owned(), ..v1::HttpAction::default() })
 }
 
 /// Submits a task that runs at once, and notifies an address of its end. Returns `None` if an address is refused.
 async fn submit(cluster: &Cluster, action: Kind, notify: Option<&str>) -> Result<Option<u64>> {
     let mut task = tasks::task(Form::Now(v1::NowSchedule {}), action);
-    task.policy = notify
-        .map(|url| v1::Param::new("notify", format!("end={url}")))
-        .into_iter()
-        .collect();
+    task.policy = notify.map(|url| v1::Param::new("notify", format!("end={url}"))).into_iter().collect();
     match cluster.nodes[0].api().submit(tasks::submit_request(task)).await {
         Ok(reply) => Ok(Some(reply.into_inner().id)),
         // Some spellings are not addresses at all.

@@ -15,22 +15,13 @@ const KEY: &str = "order-1";
 #[test]
 fn request_key_is_bound_to_its_caller_and_content() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (ann, bob) = (
-            token(cluster, "submitter", |_| {}).await?,
-            token(cluster, "submitter", |_| {}).await?,
-        );
+        let (ann, bob) = (token(cluster, "submitter", |_| {}).await?, token(cluster, "submitter", |_| {}).await?);
         let nodes = &cluster.nodes;
         let first = submit(&nodes[0], &ann, "books").await?;
-        ensure!(
-            submit(&nodes[1], &ann, "books").await? == first,
-            "a repeated request made a second task"
-        );
+        ensure!(submit(&nodes[1], &ann, "books").await? == first, "a repeated request made a second task");
         let other = submit(&nodes[2], &bob, "books").await?;
         ensure!(other != first, "the answer to another caller's request was given away");
-        let refused = submit(&nodes[0], &ann, "pens")
-            .await
-            .err()
-            .context("other content was accepted")?;
+        let refused = submit(&nodes[0], &ann, "pens").await.err().context("other content was accepted")?;
         ensure!(format!("{refused:#}").contains("other content"), "{refused:#}");
         let listed = cluster.json(&["list"]).await?;
         ensure!(listed.as_array().is_some_and(|tasks| tasks.len() == 2), "{listed}");
@@ -41,10 +32,7 @@ fn request_key_is_bound_to_its_caller_and_content() {
 async fn submit(node: &Node, token: &Token, description: &str) -> Result<u64> {
     let mut task = tasks::task(Form::Manual(v1::ManualSchedule {}), tasks::sample(0, 0));
     task.description = description.to_owned();
-    let key = Key::Caller(v1::CallerKey {
-        namespace: String::new(),
-        key: KEY.to_owned(),
-    });
+    let key = Key::Caller(v1::CallerKey { namespace: String::new(), key: KEY.to_owned() });
     let mut request = tasks::submit_request(task);
     request.request = Some(v1::RequestKey { key: Some(key) });
     let reply = SchedulerClient::new(node.dial(token)?).submit(request).await;

@@ -32,18 +32,14 @@ const STREAM_LIMIT: Duration = Duration::from_secs(5 + 3);
 #[test]
 fn revoked_token_submits_nothing_while_leaders_are_killed() {
     let rounds = std::env::var("REVOCATIONS").map_or(ROUNDS, |text| text.parse().expect("REVOCATIONS is a number"));
-    scenario(
-        Plan::nodes(3),
-        SCENARIO_TIMEOUT + rounds * ROUND_LIMIT,
-        async |cluster| {
-            let mut accepted = 0;
-            for _ in 0..rounds {
-                accepted += revoke_during_leader_kill(cluster).await?;
-            }
-            println!("{rounds} tokens revoked while the leader was killed: {accepted} tasks before, 0 after");
-            Ok(())
-        },
-    );
+    scenario(Plan::nodes(3), SCENARIO_TIMEOUT + rounds * ROUND_LIMIT, async |cluster| {
+        let mut accepted = 0;
+        for _ in 0..rounds {
+            accepted += revoke_during_leader_kill(cluster).await?;
+        }
+        println!("{rounds} tokens revoked while the leader was killed: {accepted} tasks before, 0 after");
+        Ok(())
+    });
 }
 
 /// Revokes a token under load and kills the leader. Returns the number of accepted tasks.
@@ -80,10 +76,7 @@ async fn revoke_during_leader_kill(cluster: &mut Cluster) -> Result<usize> {
 
 /// Revokes a token through any node, and returns the time of the acknowledgement.
 async fn revoke_through_any_node(cluster: &Cluster, token: &Token) -> Result<Instant> {
-    let request = v1::RevokeTokenRequest {
-        request: Some(tasks::request_key()),
-        id: token.id,
-    };
+    let request = v1::RevokeTokenRequest { request: Some(tasks::request_key()), id: token.id };
     eventually("the token is revoked", ROUND_LIMIT, async || {
         let mut last = None;
         for node in &cluster.nodes {
@@ -121,22 +114,12 @@ async fn submit(link: Link, count: Arc<AtomicUsize>) -> Result<Option<Instant>> 
 async fn check_no_audit_line_after_revocation(cluster: &Cluster, token: &Token) -> Result<()> {
     let principal = format!("token {}", token.id);
     let lines = audit::lines(cluster, v1::AuditPart::Cluster).await?;
-    let revoked = lines
-        .iter()
-        .find(|line| line.call == "RevokeToken" && line.objects == [principal.clone()]);
+    let revoked = lines.iter().find(|line| line.call == "RevokeToken" && line.objects == [principal.clone()]);
     let revoked = revoked.context("the revocation is not in the audit log")?.log_index;
     let lines = audit::lines(cluster, v1::AuditPart::Tasks).await?;
-    let own = lines
-        .iter()
-        .filter(|line| line.principal == principal && line.refused == 0);
-    let last = own
-        .map(|line| line.log_index)
-        .max()
-        .context("its tasks are not in the audit log")?;
-    ensure!(
-        last <= revoked,
-        "revoked by entry {revoked}, and it submits with entry {last}"
-    );
+    let own = lines.iter().filter(|line| line.principal == principal && line.refused == 0);
+    let last = own.map(|line| line.log_index).max().context("its tasks are not in the audit log")?;
+    ensure!(last <= revoked, "revoked by entry {revoked}, and it submits with entry {last}");
     Ok(())
 }
 
@@ -156,13 +139,8 @@ async fn wait_for_equal_task_counts(cluster: &Cluster) -> Result<()> {
 #[test]
 fn streams_close_soon_after_token_revocation() {
     scenario(Plan::nodes(3), SCENARIO_TIMEOUT, async |cluster| {
-        let (user, worker) = (
-            token(cluster, "submitter", |_| {}).await?,
-            token(cluster, "worker", |_| {}).await?,
-        );
-        let long = cluster
-            .enqueue(&["--", "/bin/sh", "-c", "echo begun; exec sleep 100"])
-            .await?;
+        let (user, worker) = (token(cluster, "submitter", |_| {}).await?, token(cluster, "worker", |_| {}).await?);
+        let long = cluster.enqueue(&["--", "/bin/sh", "-c", "echo begun; exec sleep 100"]).await?;
         let run = Some(v1::RunId { task: long, number: 1 });
         eventually("the run has output", EVENT_TIMEOUT, async || {
             let output = cluster.cli_ok(&["logs", &long.to_string()]).await?;
@@ -191,9 +169,8 @@ fn streams_close_soon_after_token_revocation() {
             revoke(cluster, token).await?;
         }
         let end = Instant::now() + STREAM_LIMIT;
-        while let Some(ended) = tokio::time::timeout_at(end, streams.join_next())
-            .await
-            .context("a stream is still open")?
+        while let Some(ended) =
+            tokio::time::timeout_at(end, streams.join_next()).await.context("a stream is still open")?
         {
             let reason = ended.context("a stream panicked")?;
             ensure!(reason.contains("revoked"), "{reason}");
@@ -203,17 +180,11 @@ fn streams_close_soon_after_token_revocation() {
 }
 
 fn reason(end: Option<Status>) -> String {
-    end.map_or("nothing".to_owned(), |status| {
-        format!("{:?}: {}", status.code(), status.message())
-    })
+    end.map_or("nothing".to_owned(), |status| format!("{:?}: {}", status.code(), status.message()))
 }
 
 async fn follow_logs(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> String {
-    let request = v1::LogsRequest {
-        run,
-        follow: true,
-        ..v1::LogsRequest::default()
-    };
+    let request = v1::LogsRequest { run, follow: true, ..v1::LogsRequest::default() };
     let mut chunks = match api.logs(request).await {
         Ok(reply) => reply.into_inner(),
         Err(status) => return reason(Some(status)),
@@ -228,10 +199,7 @@ async fn follow_logs(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> 
 
 async fn wait(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> String {
     loop {
-        let request = v1::WaitRequest {
-            subject: run.map(v1::wait_request::Subject::Run),
-            timeout_ms: 8_000,
-        };
+        let request = v1::WaitRequest { subject: run.map(v1::wait_request::Subject::Run), timeout_ms: 8_000 };
         if let Err(status) = api.wait(request).await {
             return reason(Some(status));
         }

@@ -44,12 +44,7 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
             stop: CancellationToken::new(),
             pids: Vec::new(),
         };
-        let runs = Lateness {
-            rate: rate(),
-            duration: LOAD_DURATION,
-            lead: Duration::from_secs(2),
-            pids: Vec::new(),
-        };
+        let runs = Lateness { rate: rate(), duration: LOAD_DURATION, lead: Duration::from_secs(2), pids: Vec::new() };
         let term = cluster.nodes[0].status().await?.term;
         let mut api = cluster.nodes[cluster.leader().await?].api();
         let (calls, runs, rotated) = tokio::join!(calls.run("calls"), runs.run(&mut api, "runs"), rotate(cluster));
@@ -60,15 +55,8 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
         // The generator repeats nothing. On a machine that is too busy, the leader may lose contact with a quorum for a moment, or for good.
         // Meanwhile, calls are refused.
         let is_same_term = cluster.nodes[0].status().await?.term == term;
-        let had_leader = !calls
-            .last_error
-            .as_deref()
-            .unwrap_or_default()
-            .contains("knows no leader");
-        ensure!(
-            calls.ops > 0 && (calls.errors == 0 || !is_same_term || !is_prove_run() && !had_leader),
-            "{calls}"
-        );
+        let had_leader = !calls.last_error.as_deref().unwrap_or_default().contains("knows no leader");
+        ensure!(calls.ops > 0 && (calls.errors == 0 || !is_same_term || !is_prove_run() && !had_leader), "{calls}");
 
         // The old fingerprint still works, also for new connections.
         let after = trust(cluster).await?;
@@ -89,10 +77,7 @@ fn key_rotation_under_load_fails_no_calls_or_runs() {
         .await?;
         cluster.use_key(&key)?;
         cluster.wait_until_ready().await?;
-        ensure!(
-            check_submit_accepted(cluster, &user).await.is_err(),
-            "the old fingerprint still works"
-        );
+        ensure!(check_submit_accepted(cluster, &user).await.is_err(), "the old fingerprint still works");
         check_submit_accepted(cluster, &newest).await
     });
 }
@@ -146,17 +131,9 @@ fn rotation_at_once_lists_or_revokes_tokens() {
 
 /// Asks for a new key.
 async fn request_rotation(cluster: &Cluster, now: bool) -> Result<v1::TrustReply> {
-    let request = v1::RotateKeyRequest {
-        request: Some(tasks::request_key()),
-        now,
-        ..v1::RotateKeyRequest::default()
-    };
+    let request = v1::RotateKeyRequest { request: Some(tasks::request_key()), now, ..v1::RotateKeyRequest::default() };
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
-    Ok(access
-        .rotate_key(request)
-        .await
-        .context("rotating the key")?
-        .into_inner())
+    Ok(access.rotate_key(request).await.context("rotating the key")?.into_inner())
 }
 
 /// Changes the key, and waits until all members have it and all secrets are encrypted with it.
@@ -190,11 +167,7 @@ async fn set_secret(cluster: &Cluster) -> Result<()> {
 
 async fn is_secret_locked(cluster: &Cluster) -> Result<bool> {
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
-    let secrets = access
-        .list_secrets(v1::ListSecretsRequest::default())
-        .await?
-        .into_inner()
-        .secrets;
+    let secrets = access.list_secrets(v1::ListSecretsRequest::default()).await?.into_inner().secrets;
     Ok(secrets.first().context("the secret is gone")?.locked)
 }
 

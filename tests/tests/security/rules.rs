@@ -37,10 +37,7 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
                 (&["--sample", "ok"], "action \"sample\""),
                 (&["--image", "alpine"], "action \"container\""),
                 (&["--kubernetes", JOB], "action \"kubernetes\""),
-                (
-                    &["--mail-to", "ann@example.net", "--subject", "x"],
-                    "mails to \"example.net\"",
-                ),
+                (&["--mail-to", "ann@example.net", "--subject", "x"], "mails to \"example.net\""),
             ] {
                 expect_enqueue_refused(cluster, &[&["--namespace", namespace], task].concat(), reason).await?;
             }
@@ -48,25 +45,16 @@ fn rules_of_a_namespace_hold_at_submit_and_at_start() {
         let old = ["enqueue", "--manual", "--name", "old", "--", "/bin/true"];
         cluster.cli_ok(&old).await?;
         cluster.cli_ok(&["run", "old", "--wait"]).await?;
-        let images = NamespaceRules {
-            images: allow_list(&["ghcr.io/acme/"]),
-            ..NamespaceRules::default()
-        };
+        let images = NamespaceRules { images: allow_list(&["ghcr.io/acme/"]), ..NamespaceRules::default() };
         set_rules(cluster, "images", images).await?;
         for task in [&["--image", "evil.example/acme/backup"][..], &["--kubernetes", JOB]] {
             expect_enqueue_refused(cluster, &[&["--namespace", "images"], task].concat(), "image \"").await?;
         }
         // A newer rule also holds for tasks that were accepted before it.
-        let rules = NamespaceRules {
-            actions: allow_list(&["sample"]),
-            ..rules
-        };
+        let rules = NamespaceRules { actions: allow_list(&["sample"]), ..rules };
         set_rules(cluster, "default", rules).await?;
         let ran = cluster.cli(&["run", "old", "--wait"]).await?;
-        ensure!(
-            ran.code == REFUSED && ran.stderr.contains("action \"command\""),
-            "{ran}"
-        );
+        ensure!(ran.code == REFUSED && ran.stderr.contains("action \"command\""), "{ran}");
         Ok(())
     });
 }
@@ -80,12 +68,8 @@ fn root_is_accepted_only_in_a_namespace_whose_own_rules_name_it() {
         let allow = |namespace: &'static str, users: &'static str| ["namespace", "set", namespace, "--users", users];
         cluster.cli_ok(&allow("default", "root,mail")).await?;
         cluster.cli_ok(&allow("open", "any")).await?;
-        cluster
-            .cli_ok(&["namespace", "set", "copy", "--tasks-max", "9"])
-            .await?;
-        cluster
-            .cli_ok(&[&["enqueue"][..], &task("default", "root")].concat())
-            .await?;
+        cluster.cli_ok(&["namespace", "set", "copy", "--tasks-max", "9"]).await?;
+        cluster.cli_ok(&[&["enqueue"][..], &task("default", "root")].concat()).await?;
         cluster.enqueue(&task("open", "mail")).await?;
         for namespace in ["shop", "open", "copy"] {
             for root in ["root", "00"] {
@@ -93,9 +77,7 @@ fn root_is_accepted_only_in_a_namespace_whose_own_rules_name_it() {
             }
         }
         cluster.cli_ok(&allow("shop", "mail,root")).await?;
-        cluster
-            .cli_ok(&[&["enqueue"][..], &task("shop", "root")].concat())
-            .await?;
+        cluster.cli_ok(&[&["enqueue"][..], &task("shop", "root")].concat()).await?;
         Ok(())
     });
 }
@@ -108,17 +90,12 @@ fn worker_refuses_actions_outside_its_allow_list() {
         worker.start(cluster)?;
         let there = ["enqueue", "--require", "owner=careful", "--wait"];
         eventually("the worker is connected", EVENT_TIMEOUT, async || {
-            cluster
-                .cli_ok(&[&there[..], &["--sample", "ok"]].concat())
-                .await
-                .map(drop)
+            cluster.cli_ok(&[&there[..], &["--sample", "ok"]].concat()).await.map(drop)
         })
         .await?;
         let made = cluster.file("made");
         let path = made.display().to_string();
-        let ran = cluster
-            .cli(&[&there[..], &["--", "/bin/touch", &path]].concat())
-            .await?;
+        let ran = cluster.cli(&[&there[..], &["--", "/bin/touch", &path]].concat()).await?;
         ensure!(ran.code == REFUSED && ran.stderr.contains("command"), "{ran}");
         ensure!(!made.exists(), "the command ran");
         Ok(())

@@ -28,57 +28,25 @@ fn a_secret_appears_nowhere_but_in_its_task() {
         let server = Server::start(|request| ("200 OK", request.to_owned())).await?;
 
         let hook = format!("{}/hook", server.url);
-        let line = [
-            "--name",
-            "prints",
-            "--secret-env",
-            "WORD=canary",
-            "--notify",
-            &hook,
-            "--",
-            "/bin/sh",
-            "-c",
-            SCRIPT,
-        ];
+        let line =
+            ["--name", "prints", "--secret-env", "WORD=canary", "--notify", &hook, "--", "/bin/sh", "-c", SCRIPT];
         cluster.enqueue(&line).await?;
         cluster.cli(&["wait", "prints"]).await?;
         let output = cluster.cli_ok(&["logs", "prints"]).await?;
-        let sum: String = Sha256::digest(&canary)
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
+        let sum: String = Sha256::digest(&canary).iter().map(|byte| format!("{byte:02x}")).collect();
         ensure!(output.contains(&sum), "the task did not get the secret: {output}");
 
         let url = format!("POST {}/task", server.url);
-        let line = [
-            "enqueue",
-            "--http",
-            &url,
-            "--secret-header",
-            "Authorization=canary",
-            "--wait",
-        ];
+        let line = ["enqueue", "--http", &url, "--secret-header", "Authorization=canary", "--wait"];
         cluster.cli_ok(&line).await?;
-        let line = [
-            "--name",
-            "lasts",
-            "--secret-env",
-            "WORD=canary",
-            "--",
-            "/bin/sh",
-            "-c",
-            "echo begun; exec sleep 100",
-        ];
+        let line =
+            ["--name", "lasts", "--secret-env", "WORD=canary", "--", "/bin/sh", "-c", "echo begun; exec sleep 100"];
         cluster.enqueue(&line).await?;
-        eventually(
-            "the notification has arrived, and a process has the secret",
-            EVENT_TIMEOUT,
-            async || {
-                ensure!(server.requests().iter().any(|request| request.contains("/hook")));
-                ensure!(cluster.cli_ok(&["logs", "lasts"]).await? == "begun\n");
-                Ok(())
-            },
-        )
+        eventually("the notification has arrived, and a process has the secret", EVENT_TIMEOUT, async || {
+            ensure!(server.requests().iter().any(|request| request.contains("/hook")));
+            ensure!(cluster.cli_ok(&["logs", "lasts"]).await? == "begun\n");
+            Ok(())
+        })
         .await?;
         for request in server.requests() {
             let is_task = request.starts_with("POST /task ");
@@ -101,12 +69,7 @@ fn a_secret_appears_nowhere_but_in_its_task() {
 fn a_secret_is_masked_in_its_usual_encodings() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         set_secret(cluster, &format!("p@ss/\"word\"{}", "k".repeat(64))).await?;
-        for print in [
-            "base64",
-            "sed 's/@/%40/; s/\"/%22/g'",
-            r#"sed 's/"/\\"/g'"#,
-            "od -An -v -tx1",
-        ] {
+        for print in ["base64", "sed 's/@/%40/; s/\"/%22/g'", r#"sed 's/"/\\"/g'"#, "od -An -v -tx1"] {
             let script = format!("printf %s \"$WORD\" | {print}");
             let line = ["--secret-env", "WORD=canary", "--", "/bin/sh", "-c", &script];
             let task = cluster.enqueue(&line).await?.to_string();
@@ -122,17 +85,11 @@ fn a_secret_is_masked_in_its_usual_encodings() {
 fn a_viewer_sees_neither_query_nor_login_of_an_address() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let viewer = token(cluster, "viewer", |_| {}).await?;
-        for url in [
-            "https://example.org/sync?token=canary",
-            "https://canary@example.org/sync",
-        ] {
+        for url in ["https://example.org/sync?token=canary", "https://canary@example.org/sync"] {
             let task = cluster.enqueue(&["--manual", "--http", url]).await?.to_string();
             for line in [&["-o", "json", "get", &task][..], &["-o", "json", "list"][..]] {
                 let shown = cluster.cli_as(&viewer, line).await?.expect_success()?;
-                ensure!(
-                    shown.contains("example.org/sync") && !shown.contains("canary"),
-                    "{shown}"
-                );
+                ensure!(shown.contains("example.org/sync") && !shown.contains("canary"), "{shown}");
             }
         }
         Ok(())
@@ -148,12 +105,7 @@ async fn set_secret(cluster: &Cluster, value: &str) -> Result<()> {
         ..v1::SetSecretRequest::default()
     };
     let leader = &cluster.nodes[cluster.leader().await?];
-    leader
-        .access_api()
-        .set_secret(request)
-        .await
-        .context("setting the secret")
-        .map(drop)
+    leader.access_api().set_secret(request).await.context("setting the secret").map(drop)
 }
 
 /// Returns what the cluster says about tasks, secrets and itself.
@@ -178,10 +130,7 @@ async fn collect_api_outputs(cluster: &Cluster) -> Result<Vec<String>> {
         }
     }
     let mut access = cluster.nodes[cluster.leader().await?].access_api();
-    let secrets = access
-        .list_secrets(v1::ListSecretsRequest::default())
-        .await?
-        .into_inner();
+    let secrets = access.list_secrets(v1::ListSecretsRequest::default()).await?.into_inner();
     ensure!(secrets.secrets.len() == 1, "{secrets:?}");
     answers.push(format!("{secrets:?}"));
     for part in [v1::AuditPart::Cluster, v1::AuditPart::Tasks] {
@@ -208,13 +157,7 @@ fn check_absent_from_command_lines(forms: &[String]) -> Result<()> {
 async fn check_absent_from_files(cluster: &Cluster, forms: &[String]) -> Result<()> {
     let grep = || {
         let mut command = Command::new("grep");
-        command.args([
-            "--recursive",
-            "--text",
-            "--fixed-strings",
-            "--files-with-matches",
-            "--devices=skip",
-        ]);
+        command.args(["--recursive", "--text", "--fixed-strings", "--files-with-matches", "--devices=skip"]);
         command
     };
     let mut search = grep();
@@ -241,29 +184,20 @@ async fn base64(text: &str) -> Result<String> {
 #[test]
 fn limit_that_a_request_leaves_out_is_not_lifted() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        for (flags, is_limited) in [
-            ("--hosts=api.example.org", true),
-            ("--namespace=default", true),
-            ("--hosts=any", false),
-        ] {
+        for (flags, is_limited) in
+            [("--hosts=api.example.org", true), ("--namespace=default", true), ("--hosts=any", false)]
+        {
             let line = format!("secret set api {flags}");
-            let set = cluster
-                .cli_with_input(&crate::words(&line), Some(b"a long value"))
-                .await?;
+            let set = cluster.cli_with_input(&crate::words(&line), Some(b"a long value")).await?;
             set.expect_success()?;
             let listed = cluster.cli_ok(&["secret", "list"]).await?;
             ensure!(listed.contains("api.example.org") == is_limited, "{flags}: {listed}");
         }
-        let (admin, put) = (
-            crate::token(cluster, "admin", |_| {}).await?,
-            ("PUT", "/v1/namespaces/shop"),
-        );
+        let (admin, put) = (crate::token(cluster, "admin", |_| {}).await?, ("PUT", "/v1/namespaces/shop"));
         let (node, json) = (&cluster.nodes[0].client, ["Content-Type: application/json"]);
         let answer = sched_tests::http::call(node, Some(&admin), admin.cluster, put, &json, "{}").await?;
         ensure!(answer.status == 200, "{answer:?}");
-        let said = cluster
-            .cli(&crate::words("-n shop enqueue --user daemon -- true"))
-            .await?;
+        let said = cluster.cli(&crate::words("-n shop enqueue --user daemon -- true")).await?;
         said.expect_failure(1, &["daemon"]).map(drop)
     });
 }
@@ -283,21 +217,13 @@ fn secret_goes_only_to_the_scheme_and_port_of_its_hosts() {
             ("localhost,http://localhost:1/", "http://localhost:1/", true),
         ] {
             set(hosts).await?.expect_success()?;
-            let id = cluster
-                .enqueue(&["--http", address, "--secret-header", "Key={api}"])
-                .await?;
+            let id = cluster.enqueue(&["--http", address, "--secret-header", "Key={api}"]).await?;
             cluster.cli(&["wait", &id.to_string()]).await?;
             let reason = cluster.json(&["get", &format!("{id}:1")]).await?["reason"].to_string();
             let expected = if is_sent { "refused" } else { "is only for http tasks" };
             ensure!(reason.contains(expected), "{hosts} and {address}: {reason}");
         }
-        for hosts in [
-            "a.example/path",
-            "ann@a.example",
-            "ftp://a.example",
-            "*.example",
-            "a.example:x",
-        ] {
+        for hosts in ["a.example/path", "ann@a.example", "ftp://a.example", "*.example", "a.example:x"] {
             let said = set(hosts).await?;
             ensure!(said.stderr.contains("is not a host"), "{said}");
         }

@@ -116,12 +116,8 @@ fn alarm_overtakes_waiting_notifications() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
         let server = Server::start().await?;
         flood_notifications(cluster, &server).await?;
-        cluster
-            .cli_ok(&["channel", "set", "ops", &format!("{}/alarm", server.url)])
-            .await?;
-        cluster
-            .cli_ok(&["config", "set", "notify=ops", "request_keys_max=1"])
-            .await?;
+        cluster.cli_ok(&["channel", "set", "ops", &format!("{}/alarm", server.url)]).await?;
+        cluster.cli_ok(&["config", "set", "notify=ops", "request_keys_max=1"]).await?;
         // Its key is the last one of its namespace, which raises an alarm.
         let task = json!({"action": {"sample": "ok"}}).to_string();
         let target = ("POST", "/v1/tasks?namespace=b");
@@ -161,19 +157,12 @@ fn calendar_is_read_while_those_of_another_namespace_hang() {
             node.http(("PUT", &target), &[], &body).await
         };
         let hanging = async {
-            let answers = tokio::join!(
-                put("a", "hang/1"),
-                put("a", "hang/2"),
-                put("a", "hang/3"),
-                put("a", "hang/4")
-            );
+            let answers = tokio::join!(put("a", "hang/1"), put("a", "hang/2"), put("a", "hang/3"), put("a", "hang/4"));
             eprintln!("the hanging calls have ended: {answers:?}");
             std::future::pending::<Result<()>>().await
         };
         let other = async {
-            server
-                .wait_for("a fourth request", EVENT_TIMEOUT, |paths| paths.len() >= 4)
-                .await?;
+            server.wait_for("a fourth request", EVENT_TIMEOUT, |paths| paths.len() >= 4).await?;
             let answer = put("b", "holidays").await?;
             ensure!(answer.status == 200, "{answer:?}");
             Ok::<_, anyhow::Error>(())
@@ -189,10 +178,7 @@ fn calendar_is_read_while_those_of_another_namespace_hang() {
 fn token_opens_a_stream_while_another_has_all_that_it_can_get() {
     let plan = Plan::nodes(1).with_option("--calls-max", "16");
     scenario(plan, SCENARIO_TIMEOUT, async |cluster| {
-        let (greedy, other) = (
-            token(cluster, "viewer", |_| {}).await?,
-            token(cluster, "viewer", |_| {}).await?,
-        );
+        let (greedy, other) = (token(cluster, "viewer", |_| {}).await?, token(cluster, "viewer", |_| {}).await?);
         let mut api = SchedulerClient::new(cluster.nodes[0].dial(&greedy)?);
         let mut streams = Vec::new();
         for _ in 0..20 {
@@ -212,19 +198,13 @@ fn backfill_at_once_leaves_the_last_slot_to_others() {
         let line = [["--namespace", "a"], ["--cron", "0 0 1 1 *"], ENDLESS].concat();
         let task = cluster.enqueue(&line).await?.to_string();
         let range = ["--from", "2015-01-01T00:00:00Z", "--to", "2022-06-01T00:00:00Z"];
-        cluster
-            .cli_ok(&[&["backfill", &task, "--at-once"], &range[..]].concat())
-            .await?;
-        cluster
-            .wait_for_state(&format!("{task}:3"), "RUNNING", EVENT_TIMEOUT)
-            .await?;
+        cluster.cli_ok(&[&["backfill", &task, "--at-once"], &range[..]].concat()).await?;
+        cluster.wait_for_state(&format!("{task}:3"), "RUNNING", EVENT_TIMEOUT).await?;
         run_in(cluster, "b", &[]).await?;
         let said = cluster.cli_ok(&["explain", &format!("{task}:4")]).await?;
         ensure!(said.contains("leaves the last free slot"), "{said}");
         cluster.cli_ok(&["cancel", &format!("{task}:1")]).await?;
-        cluster
-            .wait_for_state(&format!("{task}:4"), "RUNNING", EVENT_TIMEOUT)
-            .await?;
+        cluster.wait_for_state(&format!("{task}:4"), "RUNNING", EVENT_TIMEOUT).await?;
         Ok(())
     });
 }
@@ -259,10 +239,7 @@ fn run_beyond_the_limit_of_its_namespace_waits_also_under_a_new_leader() {
         let said = cluster.cli_ok(&["explain", &second]).await?;
         ensure!(said.contains("than its limit of 1"), "{said}");
         cluster.cli_ok(&["namespace", "set", "a", "--running-max", "2"]).await?;
-        cluster
-            .wait_for_state(&second, "RUNNING", EVENT_TIMEOUT)
-            .await
-            .map(drop)
+        cluster.wait_for_state(&second, "RUNNING", EVENT_TIMEOUT).await.map(drop)
     });
 }
 

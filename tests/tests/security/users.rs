@@ -24,36 +24,19 @@ async fn run(cluster: &Cluster, arguments: &[&str]) -> Result<String> {
     let id = cluster.enqueue(&[&["--require", "own=1"], arguments].concat()).await?;
     cluster.cli(&["wait", &id.to_string()]).await?;
     let run = cluster.json(&["get", &format!("{id}:1")]).await?;
-    Ok(format!(
-        "{} {}",
-        run["reason"],
-        cluster.cli_ok(&["logs", &id.to_string()]).await?
-    ))
+    Ok(format!("{} {}", run["reason"], cluster.cli_ok(&["logs", &id.to_string()]).await?))
 }
 
 #[test]
 fn users_of_the_default_namespace_are_not_inherited() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let (app, line) = (
-            token_in(cluster, "app", "shop").await?,
-            words("enqueue -n shop --user daemon -- true"),
-        );
-        for rules in [
-            "default --users any",
-            "default --users root,daemon",
-            "shop --tasks-max 5",
-        ] {
+        let (app, line) = (token_in(cluster, "app", "shop").await?, words("enqueue -n shop --user daemon -- true"));
+        for rules in ["default --users any", "default --users root,daemon", "shop --tasks-max 5"] {
             cluster.cli_ok(&words(&format!("namespace set {rules}"))).await?;
-            cluster
-                .cli_as(&app, &line)
-                .await?
-                .expect_failure(REFUSED, &["does not allow the user"])?;
+            cluster.cli_as(&app, &line).await?.expect_failure(REFUSED, &["does not allow the user"])?;
         }
         let said = cluster.cli(&words("namespace set shop --users daemon,www")).await?;
-        ensure!(
-            said.stderr.contains("\"default\" also allows the users daemon;"),
-            "{said}"
-        );
+        ensure!(said.stderr.contains("\"default\" also allows the users daemon;"), "{said}");
         check_no_tasks(cluster).await
     });
 }
@@ -101,11 +84,7 @@ fn reason_of_a_run_says_nothing_about_files_that_its_user_cannot_see() {
             let mut reasons = Vec::new();
             for name in ["folder", "file", "absent"] {
                 let path = format!("{closed}/{name}");
-                reasons.push(
-                    run(cluster, &words(&flags.replace("PATH", &path)))
-                        .await?
-                        .replace(&path, "PATH"),
-                );
+                reasons.push(run(cluster, &words(&flags.replace("PATH", &path))).await?.replace(&path, "PATH"));
             }
             ensure!(reasons.iter().all(|reason| *reason == reasons[0]), "{reasons:#?}");
         }
@@ -223,10 +202,7 @@ fn cancel_frees_the_slot_of_a_blocked_supervisor_also_after_a_restart() {
 /// Starts a long command, and returns its run and the value of a variable of its shell.
 async fn start_sleeper(cluster: &Cluster, variable: &str) -> Result<(String, String)> {
     let script = format!("echo {variable}; exec sleep 600");
-    let run = format!(
-        "{}:1",
-        cluster.enqueue(&["--lease=5m", "--", "sh", "-c", &script]).await?
-    );
+    let run = format!("{}:1", cluster.enqueue(&["--lease=5m", "--", "sh", "-c", &script]).await?);
     let (_, value) = start_until_first_line(cluster.command_at(0, &["logs", "--follow", &run])?).await?;
     Ok((run, value))
 }

@@ -20,10 +20,7 @@ fn viewers_do_not_learn_the_addresses_of_webhooks() {
         cluster.cli_ok(&["channel", "set", "ops", &address]).await?;
         // The run fails. No server listens at the address.
         cluster.cli(&["run", "told", "--wait"]).await?;
-        let (viewer, owner) = (
-            token(cluster, "viewer", |_| {}).await?,
-            token(cluster, "submitter", |_| {}).await?,
-        );
+        let (viewer, owner) = (token(cluster, "viewer", |_| {}).await?, token(cluster, "submitter", |_| {}).await?);
         for (token, is_owner) in [(&viewer, false), (&owner, true)] {
             let (definitions, others) = collect_api_outputs(cluster, token).await?;
             for answer in definitions {
@@ -45,22 +42,13 @@ async fn collect_api_outputs(cluster: &Cluster, token: &Token) -> Result<(Vec<St
         ensure!(answer.status == 200, "{path}: {answer:?}");
         Ok::<_, anyhow::Error>(answer.body)
     };
-    let named = v1::NamedTask {
-        name: "told".to_owned(),
-        ..v1::NamedTask::default()
-    };
-    let task = Some(v1::TaskRef {
-        by: Some(v1::task_ref::By::Named(named)),
-    });
+    let named = v1::NamedTask { name: "told".to_owned(), ..v1::NamedTask::default() };
+    let task = Some(v1::TaskRef { by: Some(v1::task_ref::By::Named(named)) });
     let mut api = SchedulerClient::new(node.dial(token)?);
     let found = api.get_task(v1::GetTaskRequest { task }).await?.into_inner();
     let listed = api.list_tasks(v1::ListTasksRequest::default()).await?.into_inner();
-    let definitions = vec![
-        format!("{found:?}"),
-        format!("{listed:?}"),
-        read("/v1/tasks/told").await?,
-        read("/ui/tasks/told").await?,
-    ];
+    let definitions =
+        vec![format!("{found:?}"), format!("{listed:?}"), read("/v1/tasks/told").await?, read("/ui/tasks/told").await?];
     let mut others = Vec::new();
     for path in [
         "/v1/tasks/told/ledger",
@@ -111,20 +99,13 @@ fn refusal_of_a_channel_shows_no_output_to_other_namespaces() {
             cluster.cli_ok(&crate::words(line)).await?;
         }
         let is_refused = |channels: &serde_json::Value| channels.to_string().contains("422");
-        cluster
-            .wait_for_json("a refusal", &["channel", "list"], SCENARIO_TIMEOUT / 2, is_refused)
-            .await?;
+        cluster.wait_for_json("a refusal", &["channel", "list"], SCENARIO_TIMEOUT / 2, is_refused).await?;
         let viewer = crate::token_in(cluster, "viewer", "shop").await?;
-        for (line, has_status) in [
-            ("channel list -o json", true),
-            ("explain -n shop own -o json", true),
-            ("status -o json", false),
-        ] {
+        for (line, has_status) in
+            [("channel list -o json", true), ("explain -n shop own -o json", true), ("status -o json", false)]
+        {
             let said = cluster.cli_as(&viewer, &crate::words(line)).await?.expect_success()?;
-            ensure!(
-                !said.contains("bank-output") && said.contains("answered 422") == has_status,
-                "{line}: {said}"
-            );
+            ensure!(!said.contains("bank-output") && said.contains("answered 422") == has_status, "{line}: {said}");
         }
         let status = cluster.json(&["status"]).await?.to_string();
         ensure!(status.contains("bank-output"), "{status}");

@@ -17,19 +17,10 @@ type Claim = fn(&mut pb::Hello);
 /// What a worker claims beyond its token, and words of the refusal.
 const CLAIMS: [(Claim, &str); 5] = [
     (|hello| hello.worker = "mail-1".to_owned(), "\"mail-1\""),
-    (
-        |hello| hello.queues = vec!["images".to_owned(), "mails".to_owned()],
-        "\"mails\"",
-    ),
+    (|hello| hello.queues = vec!["images".to_owned(), "mails".to_owned()], "\"mails\""),
     (|hello| hello.queues = Vec::new(), "serves none"),
-    (
-        |hello| drop(hello.labels.insert("zone".to_owned(), "eu".to_owned())),
-        "zone=eu",
-    ),
-    (
-        |hello| drop(hello.labels.insert("gpu".to_owned(), "b".to_owned())),
-        "gpu=b",
-    ),
+    (|hello| drop(hello.labels.insert("zone".to_owned(), "eu".to_owned())), "zone=eu"),
+    (|hello| drop(hello.labels.insert("gpu".to_owned(), "b".to_owned())), "gpu=b"),
 ];
 
 fn allowed_hello() -> pb::Hello {
@@ -63,14 +54,8 @@ fn workers_cannot_claim_more_than_their_token_allows() {
         let line = ["--queue", "images", "--payload", "1"];
         let other = cluster.enqueue(&line).await?;
         let own = cluster.enqueue(&[&["--namespace", "shop"], &line[..]].concat()).await?;
-        let message = worker
-            .wait_for_message("a run", |message| !message.runs.is_empty())
-            .await?;
-        let got: Vec<u64> = message
-            .runs
-            .iter()
-            .filter_map(|run| Some(run.attempt?.run?.task))
-            .collect();
+        let message = worker.wait_for_message("a run", |message| !message.runs.is_empty()).await?;
+        let got: Vec<u64> = message.runs.iter().filter_map(|run| Some(run.attempt?.run?.task)).collect();
         ensure!(got == [own], "runs of {got:?}, {other} is not its own");
         let waits = cluster.json(&["get", &format!("{other}:1")]).await?;
         ensure!(waits["state"] == "PENDING", "{waits}");
@@ -94,18 +79,12 @@ async fn refusal(node: &Node, token: &Token, hello: pb::Hello) -> String {
 /// Waits until the audit log counts the refused connections.
 async fn wait_for_audited_refusals(cluster: &Cluster, token: &Token) -> Result<()> {
     let principal = format!("token {}", token.id);
-    eventually(
-        "the refusals are in the audit log",
-        AUDIT_REPORT_TIMEOUT + EVENT_TIMEOUT,
-        async || {
-            let lines = crate::audit::lines(cluster, v1::AuditPart::Tasks).await?;
-            let refused = lines
-                .iter()
-                .filter(|line| line.call == "Connect" && line.principal == principal);
-            let count: u64 = refused.map(|line| line.refused).sum();
-            ensure!(count >= CLAIMS.len() as u64, "{count} of {}", CLAIMS.len());
-            Ok(())
-        },
-    )
+    eventually("the refusals are in the audit log", AUDIT_REPORT_TIMEOUT + EVENT_TIMEOUT, async || {
+        let lines = crate::audit::lines(cluster, v1::AuditPart::Tasks).await?;
+        let refused = lines.iter().filter(|line| line.call == "Connect" && line.principal == principal);
+        let count: u64 = refused.map(|line| line.refused).sum();
+        ensure!(count >= CLAIMS.len() as u64, "{count} of {}", CLAIMS.len());
+        Ok(())
+    })
     .await
 }

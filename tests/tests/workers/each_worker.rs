@@ -14,9 +14,7 @@ const WEB: [&str; 2] = ["--labels", "role=web"];
 async fn child_states(cluster: &Cluster, parent: &str) -> Result<Vec<String>> {
     let children = cluster.json(&["runs", "--parent", parent]).await?;
     let children = children.as_array().context("a list")?.iter();
-    Ok(children
-        .map(|child| format!("{} {}", child["worker"], child["state"]).replace('"', ""))
-        .collect())
+    Ok(children.map(|child| format!("{} {}", child["worker"], child["state"]).replace('"', "")).collect())
 }
 
 #[test]
@@ -52,9 +50,7 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
             "--parallel",
             "2",
         ];
-        let task = cluster
-            .enqueue_command(&flags, &["/bin/sh".into(), "-c".into(), script])
-            .await?;
+        let task = cluster.enqueue_command(&flags, &["/bin/sh".into(), "-c".into(), script]).await?;
         let parent = format!("{task}:1");
         cluster.cli_ok(&["run", "clean", "--param", "WORD=cleaned"]).await?;
         eventually("two workers have started", EVENT_TIMEOUT, async || {
@@ -65,28 +61,16 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         .await?;
         let states = child_states(cluster, &parent).await?;
         ensure!(
-            states
-                == [
-                    "web1 PENDING",
-                    "web2 RUNNING",
-                    "web3 TERMINATED",
-                    "web4 RUNNING",
-                    "web5 PENDING"
-                ],
+            states == ["web1 PENDING", "web2 RUNNING", "web3 TERMINATED", "web4 RUNNING", "web5 PENDING"],
             "{states:?}"
         );
-        ensure!(
-            cluster.count(&["runs", "--state", "running"]).await? == 1,
-            "the parent stands for its children"
-        );
+        ensure!(cluster.count(&["runs", "--state", "running"]).await? == 1, "the parent stands for its children");
 
         let _late = start_worker(cluster, "web6", &WEB).await?;
         cluster.kill_leader().await?;
         cluster.leader().await?;
         std::fs::write(&gate, "")?;
-        cluster
-            .wait_for_state(&format!("{task}:6"), "FINISHED", EVENT_TIMEOUT)
-            .await?;
+        cluster.wait_for_state(&format!("{task}:6"), "FINISHED", EVENT_TIMEOUT).await?;
         let shown = cluster.cli_ok(&["get", &parent]).await?;
         ensure!(
             shown.contains("worker web1 has not been connected since") && shown.contains("worker web3 is drained"),
@@ -120,14 +104,7 @@ fn rolling_run_reaches_each_worker_once_and_reports_the_others() {
         cluster.cli_ok(&["run", "clean", "--wait"]).await?;
         let states = child_states(cluster, &format!("{task}:7")).await?;
         ensure!(
-            states
-                == [
-                    "web1 FINISHED",
-                    "web2 FINISHED",
-                    "web3 TERMINATED",
-                    "web4 FINISHED",
-                    "web6 FINISHED"
-                ],
+            states == ["web1 FINISHED", "web2 FINISHED", "web3 TERMINATED", "web4 FINISHED", "web6 FINISHED"],
             "{states:?}"
         );
         Ok(())

@@ -37,9 +37,7 @@ fn no_process_escapes_a_cgroup_of_version_1() {
 }
 
 fn run_containment_scenario(containment: &'static str) {
-    let plan = Plan::nodes(1)
-        .with_option("--slots", "64")
-        .with_option("--containment", containment);
+    let plan = Plan::nodes(1).with_option("--slots", "64").with_option("--containment", containment);
     if let Err(reason) = check_containment_available(containment) {
         // Not an error even with CI=true: no single machine supports all of them.
         eprintln!("NOT RUN: {containment}: {reason:#}");
@@ -47,18 +45,10 @@ fn run_containment_scenario(containment: &'static str) {
     }
     scenario(plan, Duration::from_secs(240), async |cluster| {
         let mut tries = 0;
-        for way in [
-            EndCause::TimeLimit,
-            EndCause::Cancel,
-            EndCause::WorkerKilled,
-            EndCause::WorkerStopped,
-        ] {
+        for way in [EndCause::TimeLimit, EndCause::Cancel, EndCause::WorkerKilled, EndCause::WorkerStopped] {
             let (count, after) = end_all(cluster, way).await.with_context(|| format!("{way:?}"))?;
             tries += count;
-            println!(
-                "{containment}, {way:?}: {count} tries, 0 survivors, all gone after {:.1} s",
-                after.as_secs_f64()
-            );
+            println!("{containment}, {way:?}: {count} tries, 0 survivors, all gone after {:.1} s", after.as_secs_f64());
         }
         ensure!(tries == 4 * RUNS * ESCAPEES_PER_RUN);
         check_fork_chain_is_killed(cluster).await
@@ -84,9 +74,7 @@ fn check_containment_available(containment: &str) -> Result<()> {
         (controllers == controller).then_some(path)
     });
     let (mounted, path) = mounted.zip(path).context("not available")?;
-    let dir = Path::new(mounted)
-        .join(path.trim_start_matches('/'))
-        .join(format!("sched-test-{}", std::process::id()));
+    let dir = Path::new(mounted).join(path.trim_start_matches('/')).join(format!("sched-test-{}", std::process::id()));
     fs::create_dir(&dir).with_context(|| format!("making {}", dir.display()))?;
     let has = dir.join(file).exists();
     fs::remove_dir(&dir)?;
@@ -125,9 +113,7 @@ async fn end_all(cluster: &mut Cluster, way: EndCause) -> Result<(usize, Duratio
         EndCause::TimeLimit => Duration::from_secs(3) + GRACE,
         EndCause::Cancel => {
             let runs: Vec<String> = ids.iter().map(|id| format!("{id}:1")).collect();
-            let line: Vec<&str> = std::iter::once("cancel")
-                .chain(runs.iter().map(String::as_str))
-                .collect();
+            let line: Vec<&str> = std::iter::once("cancel").chain(runs.iter().map(String::as_str)).collect();
             cluster.cli_ok(&line).await?;
             GRACE
         }
@@ -191,9 +177,7 @@ async fn check_fork_chain_is_killed(cluster: &Cluster) -> Result<()> {
     let id = cluster.enqueue_command(&["--time-limit", "1s"], &argv).await?;
     witness.wait_for_first_pid(EVENT_TIMEOUT).await?;
     let since = Instant::now();
-    let gone = witness
-        .wait_until_all_exited(Duration::from_secs(1) + GRACE + SLACK)
-        .await?;
+    let gone = witness.wait_until_all_exited(Duration::from_secs(1) + GRACE + SLACK).await?;
     println!("a chain of forks: gone after {:.1} s", (gone - since).as_secs_f64());
     cluster.cli(&["wait", &id.to_string()]).await?;
     Ok(())

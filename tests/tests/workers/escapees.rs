@@ -64,9 +64,7 @@ impl ProcessMonitor {
     /// Waits until the run has written a pid.
     pub(crate) async fn wait_for_first_pid(&mut self, limit: Duration) -> Result<()> {
         let mut line = String::new();
-        timeout(limit, self.pipe.read_line(&mut line))
-            .await
-            .context("the run has not started")??;
+        timeout(limit, self.pipe.read_line(&mut line)).await.context("the run has not started")??;
         self.until_then = None;
         Ok(())
     }
@@ -92,15 +90,8 @@ impl ProcessMonitor {
             line.clear();
             let read = timeout(limit, self.pipe.read_line(&mut line)).await;
             let read = read.with_context(|| format!("{} of {ESCAPEES_PER_RUN} processes are there", there.len()))??;
-            ensure!(
-                read > 0,
-                "the run ended with {} of {ESCAPEES_PER_RUN} processes there",
-                there.len()
-            );
-            let number: i32 = line
-                .trim()
-                .parse()
-                .with_context(|| format!("a process's number: {line:?}"))?;
+            ensure!(read > 0, "the run ended with {} of {ESCAPEES_PER_RUN} processes there", there.len());
+            let number: i32 = line.trim().parse().with_context(|| format!("a process's number: {line:?}"))?;
             // The process that re-executes itself writes its pid again.
             if there.iter().any(|(known, _)| *known == number) {
                 continue;
@@ -126,10 +117,7 @@ impl ProcessMonitor {
         };
         match timeout(limit, end).await {
             Ok(read) => read?,
-            Err(_) => bail!(
-                "not all were gone within {limit:?}; left: {:?}",
-                pipe_holders(&self.path)
-            ),
+            Err(_) => bail!("not all were gone within {limit:?}; left: {:?}", pipe_holders(&self.path)),
         }
         Ok(Instant::now())
     }
@@ -154,16 +142,9 @@ fn pipe_holders(path: &std::path::Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir("/proc").into_iter().flatten().flatten() {
         let fds = fs::read_dir(entry.path().join("fd")).into_iter().flatten().flatten();
-        if fds
-            .filter_map(|fd| fs::read_link(fd.path()).ok())
-            .any(|target| target == path)
-        {
+        if fds.filter_map(|fd| fs::read_link(fd.path()).ok()).any(|target| target == path) {
             let line = fs::read_to_string(entry.path().join("cmdline")).unwrap_or_default();
-            found.push(format!(
-                "{} {:.200}",
-                entry.file_name().to_string_lossy(),
-                line.replace('\0', " ")
-            ));
+            found.push(format!("{} {:.200}", entry.file_name().to_string_lossy(), line.replace('\0', " ")));
         }
     }
     found

@@ -32,10 +32,7 @@ impl LongRun {
     /// Checks that the run is still on its worker, then lets it finish.
     async fn check_and_finish(self, cluster: &Cluster, recorder: &Recorder, on: &str) -> Result<()> {
         let run = cluster.json(&["get", &self.run]).await?;
-        ensure!(
-            run["state"] == "RUNNING" && run["worker"] == on && run["attempts"] == 1,
-            "{run}"
-        );
+        ensure!(run["state"] == "RUNNING" && run["worker"] == on && run["attempts"] == 1, "{run}");
         std::fs::write(&self.go, "")?;
         cluster.cli_ok(&["wait", &self.run]).await?;
         let run = cluster.json(&["get", &self.run]).await?;
@@ -59,10 +56,7 @@ async fn expect_start_failure(cluster: &mut Cluster, worker: &mut Worker, parts:
     let status = worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
     let log = worker.log();
     let said = log.get(seen..).unwrap_or(&log);
-    ensure!(
-        status.code() == Some(1) && !said.contains("panicked"),
-        "ended with {status}: {said}"
-    );
+    ensure!(status.code() == Some(1) && !said.contains("panicked"), "ended with {status}: {said}");
     for part in parts {
         ensure!(said.contains(part), "expected {part:?} in: {said}");
     }
@@ -88,20 +82,14 @@ fn copied_worker_folder_needs_its_own_name() {
             let log = twin.log();
             let said = log.get(seen..).unwrap_or(&log);
             ensure!(said.contains("was copied or restored"), "{said}");
-            ensure!(
-                said.contains("another worker named \\\"a1\\\"") && said.contains("a name of its own"),
-                "{said}"
-            );
+            ensure!(said.contains("another worker named \\\"a1\\\"") && said.contains("a name of its own"), "{said}");
             let leader = &cluster.nodes[cluster.leader().await?];
             ensure!(leader.metric("sched_workers_refused_total").await? > 0.0);
             ensure!(leader.log()?.contains("worker refused: its name is in use"));
             Ok(())
         })
         .await?;
-        ensure!(
-            copied.join("worker/journal.refused").exists(),
-            "the copied journal is not set aside"
-        );
+        ensure!(copied.join("worker/journal.refused").exists(), "the copied journal is not set aside");
         twin.signal(Signal::TERM)?;
         twin.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
 
@@ -110,9 +98,7 @@ fn copied_worker_folder_needs_its_own_name() {
         a2.data.clone_from(&copied);
         a2.start(cluster)?;
         await_worker(cluster, "a2", "is there", is_connected).await?;
-        cluster
-            .cli_ok(&["enqueue", "--require", "which=copy", "--sample", "ok", "--wait"])
-            .await?;
+        cluster.cli_ok(&["enqueue", "--require", "which=copy", "--sample", "ok", "--wait"]).await?;
         long.check_and_finish(cluster, &recorder, "a1").await
     });
 }
@@ -125,12 +111,7 @@ fn workers_cannot_share_a_folder_or_journal() {
         let long = LongRun::start(cluster, &recorder, "which=first").await?;
         let mut second = Worker::new(cluster, "a2", &[]);
         second.data.clone_from(&a1.data);
-        expect_start_failure(
-            cluster,
-            &mut second,
-            &["is in use by another worker", "a folder of its own"],
-        )
-        .await?;
+        expect_start_failure(cluster, &mut second, &["is in use by another worker", "a folder of its own"]).await?;
         // A separate folder that contains the first worker's journal, by a symbolic link, which data folders never have, or by hard links.
         let mut third = Worker::new(cluster, "a3", &[]);
         std::fs::create_dir(&third.data)?;
@@ -186,10 +167,7 @@ fn worker_with_damaged_journal_exits_with_advice() {
         cluster.run_sample_task().await?;
         a1.kill9(cluster).await?;
         let journal = a1.data.join("worker/journal");
-        let byte = std::fs::read(&journal)?
-            .get(40)
-            .copied()
-            .context("a journal is longer")?;
+        let byte = std::fs::read(&journal)?.get(40).copied().context("a journal is longer")?;
         let file = std::fs::OpenOptions::new().write(true).open(&journal)?;
         file.write_all_at(&[byte ^ 1], 40)?;
         let path = journal.display().to_string();

@@ -37,13 +37,8 @@ async fn await_run(cluster: &Cluster, task: u64, what: &str, fits: impl Fn(&Valu
 fn a_job_that_its_node_evicts_is_tried_again() {
     scenario(one_node(), Duration::from_secs(180), async |cluster| {
         let kubernetes = Kubernetes::start().await?;
-        let refused = cluster
-            .cli(&["enqueue", "--kubernetes", &template(&["exit", "0"])])
-            .await?;
-        ensure!(
-            refused.stderr.contains("no worker runs Jobs of Kubernetes now"),
-            "{refused}"
-        );
+        let refused = cluster.cli(&["enqueue", "--kubernetes", &template(&["exit", "0"])]).await?;
+        ensure!(refused.stderr.contains("no worker runs Jobs of Kubernetes now"), "{refused}");
         let _worker = worker(cluster, &kubernetes, "a1").await?;
 
         let task = cluster.enqueue(&["--kubernetes", &template(&["exit", "0"])]).await?;
@@ -52,14 +47,7 @@ fn a_job_that_its_node_evicts_is_tried_again() {
         ensure!(log == format!("runs {task}:1\ndone\n"), "{log:?}");
 
         // A node evicts the pod. The next try is a new Job.
-        let tries = [
-            "--tries",
-            "2",
-            "--retry-delay",
-            "1s",
-            "--kubernetes",
-            &template(&["hold"]),
-        ];
+        let tries = ["--tries", "2", "--retry-delay", "1s", "--kubernetes", &template(&["hold"])];
         let task = cluster.enqueue(&tries).await?;
         let first = kubernetes.wait_for_running_pod().await?;
         kubernetes.evict(&first)?;
@@ -80,11 +68,7 @@ fn job_of_a_killed_worker_is_adopted_by_another_worker() {
         kubernetes.lose_answers(3);
         let mut tasks = Vec::new();
         for tries in ["1", "2"].repeat(3) {
-            tasks.push(
-                cluster
-                    .enqueue(&["--tries", tries, "--kubernetes", &template(&["hold"])])
-                    .await?,
-            );
+            tasks.push(cluster.enqueue(&["--tries", tries, "--kubernetes", &template(&["hold"])]).await?);
         }
         let pods = eventually("all pods run", EVENT_TIMEOUT, async || {
             let pods = kubernetes.pods();
@@ -158,9 +142,7 @@ fn an_at_most_once_job_that_is_gone_is_lost_and_not_created_again() {
         await_run(cluster, task, "is lost", |run| run["state"] == "LOST").await?;
         ensure!(kubernetes.pods().len() == 1, "{:?}", kubernetes.pods());
         // An operator's retry is another try, with a Job of its own.
-        cluster
-            .cli_ok(&["resolve", &format!("{task}:1"), "--as", "retry"])
-            .await?;
+        cluster.cli_ok(&["resolve", &format!("{task}:1"), "--as", "retry"]).await?;
         kubernetes.end_pod(&kubernetes.wait_for_running_pod().await?, 0)?;
         await_run(cluster, task, "is done", |run| run["state"] == "FINISHED").await?;
         Ok(())

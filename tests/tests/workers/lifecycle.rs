@@ -65,10 +65,7 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
     scenario(plan_without_slots(), Duration::from_secs(180), async |cluster| {
         let mut worker = start_worker(cluster, "a1", &["--slots", "4", "--labels", "gpu=yes"]).await?;
         let seen = await_worker(cluster, "a1", "is described", is_connected).await?;
-        ensure!(
-            seen["slots"] == 4 && seen["labels"]["gpu"] == "yes" && seen["node"].is_null(),
-            "{seen}"
-        );
+        ensure!(seen["slots"] == 4 && seen["labels"]["gpu"] == "yes" && seen["node"].is_null(), "{seen}");
         let recorder = Recorder::new(cluster.file("starts"))?;
         let argv = recorder.argv_with_script("long", "exec sleep 8");
         let id = cluster.enqueue_command(&["--require", "gpu=yes"], &argv).await?;
@@ -78,26 +75,18 @@ fn worker_follows_new_leader_and_finishes_in_process_runs_on_sigterm() {
         await_worker(cluster, "a1", "is with the next leader", is_connected).await?;
         cluster.cli_ok(&["wait", &id.to_string()]).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;
-        ensure!(
-            runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1,
-            "the run went on: {runs}"
-        );
+        ensure!(runs[0]["state"] == "FINISHED" && runs[0]["attempts"] == 1, "the run went on: {runs}");
         // On SIGTERM, the worker lets its runs finish and signs off.
         let last = cluster.enqueue(&["--sample", "ok,3000"]).await?;
         let has_started = |run: &Value| run["state"] == "RUNNING" || run["state"] == "FINISHED";
-        cluster
-            .wait_for_run(&last.to_string(), EVENT_TIMEOUT, has_started)
-            .await?;
+        cluster.wait_for_run(&last.to_string(), EVENT_TIMEOUT, has_started).await?;
         worker.signal(Signal::TERM)?;
         let status = worker.wait_for_exit(cluster, EVENT_TIMEOUT).await?;
         ensure!(status.success(), "{status}:\n{}", worker.log());
         let runs = cluster.json(&["runs", &last.to_string()]).await?;
         ensure!(runs[0]["state"] == "FINISHED", "{runs}");
         let left = workers(cluster).await?;
-        ensure!(
-            left.len() == 1 && left[0]["state"] == "GONE",
-            "the worker has not signed off: {left:?}"
-        );
+        ensure!(left.len() == 1 && left[0]["state"] == "GONE", "the worker has not signed off: {left:?}");
         Ok(())
     });
 }
@@ -110,9 +99,7 @@ fn drained_worker_keeps_its_runs_and_gets_no_new_ones_under_any_leader() {
         let argv = recorder.argv_with_script("long", "exec sleep 20");
         let long = cluster.enqueue_command(&[], &argv).await?;
         recorder.wait_for_starts("long", 1, EVENT_TIMEOUT).await?;
-        cluster
-            .cli_ok(&["workers", "drain", "a1", "--note", "new disk"])
-            .await?;
+        cluster.cli_ok(&["workers", "drain", "a1", "--note", "new disk"]).await?;
         let waiting = cluster.enqueue(&["--", "true"]).await?;
         check_explained_as_drained(cluster, waiting).await?;
         cluster.kill_leader().await?;
@@ -181,10 +168,7 @@ fn runs_survive_fork_server_kill_and_stay_killable_after_worker_restart() {
         worker.kill9(cluster).await?;
         worker.start(cluster)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
-        ensure!(
-            wait_for_exits(&processes).await.is_err(),
-            "they have ended with the worker"
-        );
+        ensure!(wait_for_exits(&processes).await.is_err(), "they have ended with the worker");
         cluster.cli_ok(&["dequeue", "--kill", &id.to_string()]).await?;
         witness.wait_until_all_exited(EVENT_TIMEOUT).await?;
         wait_for_exits(&processes).await
@@ -207,15 +191,8 @@ fn runs_of_a_stopped_worker_end_before_they_start_elsewhere() {
         cluster.wait_for_run(&id.to_string(), limit, runs_on_a2).await?;
         let again = Instant::now();
         let (dead, restarted) = (gone - stopped, again - stopped);
-        println!(
-            "stopped: dead after {:.1} s, elsewhere after {:.1} s",
-            dead.as_secs_f64(),
-            restarted.as_secs_f64()
-        );
-        ensure!(
-            gone < again && dead < LEASE,
-            "dead after {dead:?}, elsewhere after {restarted:?}"
-        );
+        println!("stopped: dead after {:.1} s, elsewhere after {:.1} s", dead.as_secs_f64(), restarted.as_secs_f64());
+        ensure!(gone < again && dead < LEASE, "dead after {dead:?}, elsewhere after {restarted:?}");
         a1.signal(Signal::CONT)?;
         await_worker(cluster, "a1", "is back", is_connected).await?;
         let runs = cluster.json(&["runs", &id.to_string()]).await?;

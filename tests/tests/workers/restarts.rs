@@ -43,24 +43,14 @@ impl Counter {
         let flags = [flags, &["--name", name]].concat();
         let id = cluster.enqueue_command(&flags, &argv).await?;
         recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
-        Ok(Self {
-            run: format!("{id}:1"),
-            name,
-            steps,
-            done: 0,
-            gate,
-            recorder,
-        })
+        Ok(Self { run: format!("{id}:1"), name, steps, done: 0, gate, recorder })
     }
 
     /// Lets it print one step, and waits until it has.
     async fn step(&mut self) -> Result<()> {
         self.done += 1;
         std::fs::write(format!("{}{}", self.gate.display(), self.done), "")?;
-        self.recorder
-            .wait_for_starts("step", self.done, EVENT_TIMEOUT)
-            .await
-            .map(drop)
+        self.recorder.wait_for_starts("step", self.done, EVENT_TIMEOUT).await.map(drop)
     }
 
     /// Waits until the run is in a state, and returns it.
@@ -79,9 +69,7 @@ impl Counter {
         let starts = self.recorder.starts_by_note();
         ensure!(starts["start"].len() == 1, "{starts:?}");
         let output = cluster.cli_ok(&["logs", &self.run]).await?;
-        let expected: String = (1..=self.steps * LINES_PER_STEP)
-            .map(|line| format!("{line}\n"))
-            .collect();
+        let expected: String = (1..=self.steps * LINES_PER_STEP).map(|line| format!("{line}\n")).collect();
         ensure!(output == expected, "{} of {} bytes", output.len(), expected.len());
         Ok(())
     }
@@ -146,12 +134,7 @@ fn command_ending_while_worker_is_down_reports_its_actual_end_time() {
             ensure!(ended <= instant(&marker[0]["scheduled_at"])?, "{run} {marker}");
         }
         let log = worker.log();
-        for line in [
-            "run started",
-            "run continues without this process",
-            "run adopted",
-            "run ended",
-        ] {
+        for line in ["run started", "run continues without this process", "run adopted", "run ended"] {
             ensure!(log.contains(line), "no {line:?} in {log}");
         }
         eventually("the attempt files are deleted", EVENT_TIMEOUT, async || {
@@ -175,10 +158,7 @@ fn adopted_command_keeps_its_lease_and_obeys_cancel_and_time_limit() {
         cluster.cli_ok(&["cancel", &cancelled.run]).await?;
         cancelled.wait_for_state(cluster, "TERMINATED").await?;
         let run = limited.wait_for_state(cluster, "FAILED").await?;
-        ensure!(
-            run["reason"].as_str().is_some_and(|why| why.contains("time limit")),
-            "{run}"
-        );
+        ensure!(run["reason"].as_str().is_some_and(|why| why.contains("time limit")), "{run}");
         leased.step().await?;
         leased.check_result_and_output(cluster).await
     });
@@ -231,19 +211,13 @@ fn input_is_complete_and_secrets_stay_hidden_after_a_restart() {
         let set = cluster.cli_with_input(&["secret", "set", "key"], Some(secret.as_bytes()));
         set.await?.expect_success()?;
         let (recorder, go) = (Recorder::new(cluster.file("starts"))?, cluster.file("go"));
-        let script = format!(
-            "echo $K; until [ -e {} ]; do sleep 0.05; done; wc -c; echo $K",
-            go.display()
-        );
+        let script = format!("echo $K; until [ -e {} ]; do sleep 0.05; done; wc -c; echo $K", go.display());
         let task = serde_json::json!({
             "name": "reader",
             "action": {"command": recorder.argv_with_script("start", &script), "stdin": "x".repeat(60_000), "env": {"K": {"secret": "key"}}},
         });
         let enqueue = ["enqueue", "-f", "-"];
-        cluster
-            .cli_with_input(&enqueue, Some(task.to_string().as_bytes()))
-            .await?
-            .expect_success()?;
+        cluster.cli_with_input(&enqueue, Some(task.to_string().as_bytes())).await?.expect_success()?;
         recorder.wait_for_starts("start", 1, EVENT_TIMEOUT).await?;
         stop_node(cluster, 0, Signal::KILL).await?;
         std::fs::write(go, "")?;
@@ -296,9 +270,7 @@ fn node_running_as_pid_1_drains_commands_then_kills_them_on_sigterm() {
         let long = Counter::start(cluster, "long", 1, &[]).await?;
         let node = procfs::children(cluster.nodes[0].pid()?)?[0];
         procfs::send_signal(node, Signal::TERM)?;
-        cluster.nodes[0]
-            .wait_for_log("runs cannot survive", EVENT_TIMEOUT)
-            .await?;
+        cluster.nodes[0].wait_for_log("runs cannot survive", EVENT_TIMEOUT).await?;
         short.step().await?;
         ensure!(cluster.wait_for_exit(0, EVENT_TIMEOUT).await?.success());
         cluster.start_and_wait(0).await?;

@@ -40,10 +40,7 @@ async fn cluster_key_signed_by_external_ca_is_accepted() {
     // Clients that know only the company's root accept the nodes too, while its certificates are valid.
     let company = browser_verifier(root.der().clone());
     for (now_unix_s, accepted) in [(SUMMER_2020_S, true), (2 * SUMMER_2020_S, false)] {
-        let client = Client {
-            now_unix_s,
-            ..Client::default()
-        };
+        let client = Client { now_unix_s, ..Client::default() };
         let (address, _) = serve_one(cluster.tls(), &cluster).await;
         let verifier = company.clone();
         assert_eq!(client.connect_with(address, verifier).await.is_ok(), accepted);
@@ -69,13 +66,9 @@ fn authorities_that_cannot_certify_nodes_are_refused() {
         (elsewhere, "clients would refuse certificates of this authority: "),
     ] {
         let own = CertifiedIssuer::self_signed(params, key()).unwrap();
-        let error = ClusterKey::from_pem(&(own.key().serialize_pem() + &own.pem()))
-            .unwrap_err()
-            .to_string();
+        let error = ClusterKey::from_pem(&(own.key().serialize_pem() + &own.pem())).unwrap_err().to_string();
         assert!(error.starts_with(expected), "{error}");
     }
-    let error = ClusterKey::from_pem(REPEATED_SUBJECT_PARTS_KEY)
-        .unwrap_err()
-        .to_string();
+    let error = ClusterKey::from_pem(REPEATED_SUBJECT_PARTS_KEY).unwrap_err().to_string();
     assert!(error.starts_with("the certificate's subject is too complex"), "{error}");
 }

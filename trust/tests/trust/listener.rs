@@ -59,19 +59,13 @@ async fn plaintext_serves_only_livez_readyz_and_trust() {
         ("GET /", 400, refusal),
     ] {
         let response = http(address, request).await;
-        assert!(
-            response.starts_with(&format!("HTTP/1.1 {status} ")),
-            "{request}: {response}"
-        );
+        assert!(response.starts_with(&format!("HTTP/1.1 {status} ")), "{request}: {response}");
         assert!(response.contains(text), "{request}: {response}");
     }
     assert!(!http(address, "HEAD /livez").await.contains("alive"));
     is_ready.store(false, Ordering::Relaxed);
     let response = http(address, "GET /readyz").await;
-    assert!(
-        response.starts_with("HTTP/1.1 503") && response.ends_with("no leader is known\n"),
-        "{response}"
-    );
+    assert!(response.starts_with("HTTP/1.1 503") && response.ends_with("no leader is known\n"), "{response}");
 }
 
 /// Returns its request.
@@ -128,9 +122,7 @@ async fn grpc_works_over_tls_and_plaintext_gets_tls_required_error() {
         assert_eq!(call(channel.clone(), text).await.unwrap(), text);
     }
 
-    let plain = Endpoint::from_shared(format!("http://{address}"))
-        .unwrap()
-        .connect_lazy();
+    let plain = Endpoint::from_shared(format!("http://{address}")).unwrap().connect_lazy();
     for _ in 0..2 {
         let status = call(plain.clone(), "x").await.unwrap_err();
         assert_eq!(status.code(), Code::Unauthenticated);
@@ -151,13 +143,8 @@ async fn wait_until_closed(mut stream: TcpStream) {
 async fn silent_connections_are_closed() {
     let cluster = Cluster::new();
     let (_listener, address, _) = open(&cluster).await;
-    for sent in [
-        &[][..],
-        &PARTIAL_CLIENT_HELLO,
-        b"G",
-        b"GET /livez HTTP/1.1\r\n",
-        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
-    ] {
+    for sent in [&[][..], &PARTIAL_CLIENT_HELLO, b"G", b"GET /livez HTTP/1.1\r\n", b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"]
+    {
         let mut stream = TcpStream::connect(address).await.unwrap();
         stream.write_all(sent).await.unwrap();
         wait_until_closed(stream).await;

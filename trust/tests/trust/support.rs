@@ -36,11 +36,7 @@ impl Cluster {
 
     pub(crate) fn with_key(key: ClusterKey) -> Self {
         let node_key = NodeKey::generate().unwrap();
-        Self {
-            certificate: key.issue_node_certificate(&node_key, 7).unwrap(),
-            key: Arc::new(key),
-            node_key,
-        }
+        Self { certificate: key.issue_node_certificate(&node_key, 7).unwrap(), key: Arc::new(key), node_key }
     }
 
     pub(crate) fn anchor(&self) -> TrustAnchor {
@@ -125,10 +121,7 @@ impl Client {
         let provider = Arc::new(ring::default_provider());
         let config = ClientConfig::builder_with_details(provider, Arc::new(Clock(self.now_unix_s)));
         let config = config.with_safe_default_protocol_versions().unwrap();
-        let mut config = config
-            .dangerous()
-            .with_custom_certificate_verifier(verifier)
-            .with_no_client_auth();
+        let mut config = config.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
         config.alpn_protocols = vec![b"h2".to_vec()];
         let name = ServerName::try_from(self.name).unwrap();
         TlsConnector::from(Arc::new(config)).connect(name, stream).await
@@ -146,7 +139,5 @@ pub(crate) fn browser_verifier(root: CertificateDer<'static>) -> Arc<dyn ServerC
     let mut store = RootCertStore::empty();
     store.add(root).unwrap();
     let provider = Arc::new(ring::default_provider());
-    WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider)
-        .build()
-        .unwrap()
+    WebPkiServerVerifier::builder_with_provider(Arc::new(store), provider).build().unwrap()
 }

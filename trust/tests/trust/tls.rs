@@ -19,10 +19,7 @@ async fn handshake_succeeds_with_any_client_clock() {
     let cluster = Cluster::new();
     let now = now_unix_s();
     for now_unix_s in [0, now - 30 * YEAR_S, now, now + 30 * YEAR_S, 3000 * YEAR_S] {
-        let client = Client {
-            now_unix_s,
-            ..Client::default()
-        };
+        let client = Client { now_unix_s, ..Client::default() };
         for trusted in [cluster.anchor(), TrustAnchor::Node(cluster.node_key.hash())] {
             let (address, served) = serve_one(cluster.tls(), &cluster).await;
             let stream = client.connect(address, trusted).await.unwrap();
@@ -38,20 +35,8 @@ async fn server_with_wrong_cluster_or_node_key_is_refused() {
     let (here, there) = (cluster.key.fingerprint(), other.key.fingerprint());
     let (this_key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
     for (trusted, expected) in [
-        (
-            TrustAnchor::Cluster(there),
-            UntrustedServerError::Cluster {
-                expected: there,
-                found: here,
-            },
-        ),
-        (
-            TrustAnchor::Node(other_key),
-            UntrustedServerError::Node {
-                expected: other_key,
-                found: this_key,
-            },
-        ),
+        (TrustAnchor::Cluster(there), UntrustedServerError::Cluster { expected: there, found: here }),
+        (TrustAnchor::Node(other_key), UntrustedServerError::Node { expected: other_key, found: this_key }),
     ] {
         let (address, served) = serve_one(cluster.tls(), &cluster).await;
         let error = Client::default().connect(address, trusted).await.unwrap_err();
@@ -86,18 +71,11 @@ async fn copied_certificate_without_private_key_is_refused() {
     let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let key = any_ecdsa_type(&PrivateKeyDer::Pkcs8(key.serialize_der().into())).unwrap();
     let config = ServerConfig::builder_with_provider(Arc::new(default_provider()));
-    let config = config
-        .with_safe_default_protocol_versions()
-        .unwrap()
-        .with_no_client_auth();
+    let config = config.with_safe_default_protocol_versions().unwrap().with_no_client_auth();
     let impostor = config.with_cert_resolver(Arc::new(Impostor(Arc::new(CertifiedKey::new(copied, key)))));
     for trusted in [trusted, TrustAnchor::Node(cluster.node_key.hash())] {
         let address = serve_foreign(impostor.clone()).await;
-        let error = Client::default()
-            .connect(address, trusted)
-            .await
-            .unwrap_err()
-            .to_string();
+        let error = Client::default().connect(address, trusted).await.unwrap_err().to_string();
         assert!(error.contains("BadSignature"), "{error}");
     }
 }
@@ -109,13 +87,7 @@ async fn server_identifies_peer_by_client_certificate() {
     let itself = joining.self_signed_certificate(9).unwrap();
     let trusted = cluster.anchor();
     let (key, other_key) = (cluster.node_key.hash(), other.node_key.hash());
-    let peer = |node, key, is_certified| {
-        Some(Peer {
-            node,
-            key,
-            is_certified,
-        })
-    };
+    let peer = |node, key, is_certified| Some(Peer { node, key, is_certified });
     for (certificate, expected) in [
         (None, None),
         (Some(&cluster.certificate), peer(7, key, true)),
@@ -134,18 +106,12 @@ async fn older_versions_of_tls_are_refused() {
     let cluster = Cluster::new();
     let (address, served) = serve_one(cluster.tls(), &cluster).await;
     let config = ClientConfig::builder_with_provider(Arc::new(default_provider()));
-    let config = config
-        .with_protocol_versions(&[&rustls::version::TLS12])
-        .unwrap()
-        .dangerous();
+    let config = config.with_protocol_versions(&[&rustls::version::TLS12]).unwrap().dangerous();
     let verifier = Arc::new(cluster.anchor());
     let config = config.with_custom_certificate_verifier(verifier).with_no_client_auth();
     let stream = TcpStream::connect(address).await.unwrap();
     let name = "sched.internal".try_into().unwrap();
-    let error = TlsConnector::from(Arc::new(config))
-        .connect(name, stream)
-        .await
-        .unwrap_err();
+    let error = TlsConnector::from(Arc::new(config)).connect(name, stream).await.unwrap_err();
     assert!(error.to_string().contains("ProtocolVersion"), "{error}");
     assert!(served.await.unwrap().is_err());
 }
@@ -157,10 +123,7 @@ async fn connect_to_unresponsive_server_times_out() {
     let address = listener.local_addr().unwrap().to_string();
     let trusted = Cluster::new().anchor();
     let endpoint = endpoint(&address, trusted, None, Duration::from_millis(100)).unwrap();
-    let error = tokio::time::timeout(TIMEOUT, endpoint.connect())
-        .await
-        .unwrap()
-        .unwrap_err();
+    let error = tokio::time::timeout(TIMEOUT, endpoint.connect()).await.unwrap().unwrap_err();
     let cause = std::error::Error::source(&error).unwrap().to_string();
     assert!(cause.contains("timeout"), "{cause}");
 }

@@ -22,10 +22,7 @@ async fn fetch_web_certificate(
 ) -> Option<CertificateDer<'static>> {
     let (address, _) = serve_one(cluster.tls().with_web_certificate(web.clone()), cluster).await;
     let authority = CertificateDer::from_pem_slice(cluster.key.certificates().as_bytes()).unwrap();
-    let client = Client {
-        name: "localhost",
-        now_unix_s,
-    };
+    let client = Client { name: "localhost", now_unix_s };
     let stream = client.connect_with(address, browser_verifier(authority)).await.ok()?;
     certificates(&stream).into_iter().next()
 }
@@ -37,15 +34,8 @@ async fn a_generated_certificate_is_renewed_in_time() {
     let web = Arc::new(WebCertificate::new(cluster.key.clone(), names, None, now).unwrap());
     let first = fetch_web_certificate(&cluster, &web, now).await.unwrap();
     web.refresh(now + 10 * DAY_S - 1).unwrap();
-    assert_eq!(
-        fetch_web_certificate(&cluster, &web, now + 29 * DAY_S).await,
-        Some(first.clone())
-    );
-    assert_eq!(
-        fetch_web_certificate(&cluster, &web, now + 31 * DAY_S).await,
-        None,
-        "it has expired"
-    );
+    assert_eq!(fetch_web_certificate(&cluster, &web, now + 29 * DAY_S).await, Some(first.clone()));
+    assert_eq!(fetch_web_certificate(&cluster, &web, now + 31 * DAY_S).await, None, "it has expired");
     for refreshed_at in [now + 10 * DAY_S, now - 1000 * DAY_S, u64::MAX, now] {
         web.refresh(refreshed_at).unwrap();
     }
@@ -63,10 +53,7 @@ async fn a_generated_certificate_is_renewed_in_time() {
     let client = Client::for_host("localhost");
     let error = client.connect(address, cluster.anchor()).await.unwrap_err();
     assert!(
-        matches!(
-            UntrustedServerError::find_in_error_chain(&error),
-            Some(UntrustedServerError::NotANode)
-        ),
+        matches!(UntrustedServerError::find_in_error_chain(&error), Some(UntrustedServerError::NotANode)),
         "{error}"
     );
 }
@@ -79,18 +66,12 @@ fn write(path: &Path, text: &str) {
 async fn custom_certificate_files_are_reloaded_once_key_matches() {
     let (cluster, now, dir) = (Cluster::new(), now_unix_s(), tempfile::tempdir().unwrap());
     let (certificate, key) = (dir.path().join("tls.crt"), dir.path().join("tls.key"));
-    let files = WebCertificateFiles {
-        certificate: certificate.clone(),
-        key: key.clone(),
-    };
+    let files = WebCertificateFiles { certificate: certificate.clone(), key: key.clone() };
     let names = vec!["localhost".to_owned()];
     let web = Arc::new(WebCertificate::new(cluster.key.clone(), names.clone(), Some(files), now).unwrap());
     let served = async |now| {
         let (address, _) = serve_one(cluster.tls().with_web_certificate(web.clone()), &cluster).await;
-        let client = Client {
-            name: "localhost",
-            now_unix_s: now,
-        };
+        let client = Client { name: "localhost", now_unix_s: now };
         // This client accepts everything that it is shown.
         let shown = client.connect_with(address, Arc::new(AcceptAllVerifier)).await.unwrap();
         certificates(&shown).remove(0)
@@ -111,10 +92,7 @@ async fn custom_certificate_files_are_reloaded_once_key_matches() {
     write(&certificate, &second.cert.pem());
     for _ in 0..2 {
         let error = refusal();
-        assert!(
-            error.contains("tls.key: does not belong to the certificate in "),
-            "{error}"
-        );
+        assert!(error.contains("tls.key: does not belong to the certificate in "), "{error}");
         assert_eq!(&served(now).await, first.cert.der());
     }
     write(&key, &second.signing_key.serialize_pem());
@@ -143,10 +121,7 @@ async fn custom_certificate_files_are_reloaded_once_key_matches() {
     write(&certificate, &old.self_signed(&second.signing_key).unwrap().pem());
     for _ in 0..2 {
         let error = refusal();
-        assert!(
-            error.ends_with("tls.crt: the certificate has expired; replace it and its key"),
-            "{error}"
-        );
+        assert!(error.ends_with("tls.crt: the certificate has expired; replace it and its key"), "{error}");
     }
 }
 

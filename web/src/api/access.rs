@@ -68,8 +68,7 @@ fn read_allow_list(names: Option<Vec<String>>) -> Option<v1::AllowList> {
 }
 
 async fn list_tokens(input: &ParsedRequest, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, v1::ListTokensRequest::default(), TokenView::from)
-        .await
+    page.fetch_and_respond(input, v1::ListTokensRequest::default(), TokenView::from).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -130,9 +129,7 @@ async fn revoke_token(input: &ParsedRequest) -> HandlerResult {
     let id = input.path_number("token")?;
     let request = v1::RevokeTokenRequest { request: None, id };
     input.call_grpc(request).await?;
-    Ok(json_response(&DeletedObject {
-        deleted: id.to_string(),
-    }))
+    Ok(json_response(&DeletedObject { deleted: id.to_string() }))
 }
 
 async fn list_providers(input: &ParsedRequest) -> HandlerResult {
@@ -177,10 +174,7 @@ async fn set_provider(input: &ParsedRequest, body: SetProvider) -> HandlerResult
 
 async fn delete_provider(input: &ParsedRequest) -> HandlerResult {
     let name = input.path_param("provider").to_owned();
-    let request = v1::DeleteProviderRequest {
-        request: None,
-        name: name.clone(),
-    };
+    let request = v1::DeleteProviderRequest { request: None, name: name.clone() };
     input.call_grpc(request).await?;
     Ok(json_response(&DeletedObject { deleted: name }))
 }
@@ -230,20 +224,13 @@ async fn set_namespace(input: &ParsedRequest, body: NamespaceRules) -> HandlerRe
         generation: input.condition.generation()?,
     };
     let generation = input.call_grpc(request).await?.generation;
-    let view = NamespaceView::from(v1::Namespace {
-        name,
-        rules: Some(rules),
-        generation,
-    });
+    let view = NamespaceView::from(v1::Namespace { name, rules: Some(rules), generation });
     Ok(with_generation_etag(json_response(&view), generation))
 }
 
 async fn delete_namespace(input: &ParsedRequest) -> HandlerResult {
     let name = input.path_param("namespace").to_owned();
-    let request = v1::DeleteNamespaceRequest {
-        request: None,
-        name: name.clone(),
-    };
+    let request = v1::DeleteNamespaceRequest { request: None, name: name.clone() };
     input.call_grpc(request).await?;
     Ok(json_response(&DeletedObject { deleted: name }))
 }
@@ -276,20 +263,13 @@ async fn set_secret(input: &ParsedRequest, body: SetSecret) -> HandlerResult {
         hosts: read_allow_list(body.hosts),
     };
     let version = input.call_grpc(request).await?.version;
-    Ok(json_response(&ChangedSecretView {
-        name,
-        namespace,
-        version,
-    }))
+    Ok(json_response(&ChangedSecretView { name, namespace, version }))
 }
 
 async fn delete_secret(input: &ParsedRequest) -> HandlerResult {
     let name = input.path_param("secret").to_owned();
-    let request = v1::DeleteSecretRequest {
-        request: None,
-        namespace: input.namespace().to_owned(),
-        name: name.clone(),
-    };
+    let request =
+        v1::DeleteSecretRequest { request: None, namespace: input.namespace().to_owned(), name: name.clone() };
     input.call_grpc(request).await?;
     Ok(json_response(&DeletedObject { deleted: name }))
 }
@@ -309,11 +289,7 @@ struct RotateKey {
 }
 
 async fn rotate_key(input: &ParsedRequest, RotateKey { now, revoke_tokens }: RotateKey) -> HandlerResult {
-    let request = v1::RotateKeyRequest {
-        request: None,
-        now,
-        revoke_tokens,
-    };
+    let request = v1::RotateKeyRequest { request: None, now, revoke_tokens };
     let reply = input.call_grpc(request).await?;
     Ok(json_response(&TrustView::from(reply)))
 }
@@ -337,9 +313,7 @@ enum AuditLogKind {
 
 /// Reads a part of the audit log. The cursor is the number of the next line.
 async fn list_audit_entries(input: &ParsedRequest, audit: AuditQuery, Page { limit, cursor }: Page) -> HandlerResult {
-    let from = (!cursor.is_empty())
-        .then(|| parse_number("cursor", &cursor))
-        .transpose()?;
+    let from = (!cursor.is_empty()).then(|| parse_number("cursor", &cursor)).transpose()?;
     let request = v1::AuditRequest {
         part: audit.part.unwrap_or(AuditLogKind::Cluster) as i32,
         from: from.unwrap_or(0),
@@ -349,9 +323,5 @@ async fn list_audit_entries(input: &ParsedRequest, audit: AuditQuery, Page { lim
         wait_ms: u32::try_from(audit.wait.unwrap_or_default().ms).unwrap_or(u32::MAX),
     };
     let reply = input.call_grpc(request).await?;
-    page_response(
-        input,
-        reply.lines.into_iter().map(AuditLineView::from),
-        &reply.next.to_string(),
-    )
+    page_response(input, reply.lines.into_iter().map(AuditLineView::from), &reply.next.to_string())
 }

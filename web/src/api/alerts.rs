@@ -48,9 +48,7 @@ async fn set_channel(input: &ParsedRequest, body: SetChannel) -> HandlerResult {
 async fn delete_channel(input: &ParsedRequest) -> HandlerResult {
     let deleted = input.path_param("channel").to_owned();
     let name = deleted.clone();
-    input
-        .call_grpc(v1::DeleteChannelRequest { request: None, name })
-        .await?;
+    input.call_grpc(v1::DeleteChannelRequest { request: None, name }).await?;
     Ok(json_response(&DeletedObject { deleted }))
 }
 
@@ -62,11 +60,8 @@ async fn test_channel(input: &ParsedRequest) -> HandlerResult {
 
 async fn dismiss_problem(input: &ParsedRequest) -> HandlerResult {
     let deleted = input.path_param("problem").to_owned();
-    let request = v1::DismissProblemRequest {
-        request: None,
-        namespace: input.namespace().to_owned(),
-        id: deleted.clone(),
-    };
+    let request =
+        v1::DismissProblemRequest { request: None, namespace: input.namespace().to_owned(), id: deleted.clone() };
     input.call_grpc(request).await?;
     Ok(json_response(&DeletedObject { deleted }))
 }

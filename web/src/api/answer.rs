@@ -18,11 +18,7 @@ pub(super) fn json_response<T: Serialize>(value: &T) -> Response {
 /// Answers with a document and a status.
 pub(super) fn json_response_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response {
     // Documents have only texts as keys, so they can always be written.
-    (
-        status,
-        encoded_json_response(serde_json::to_vec(value).unwrap_or_default()),
-    )
-        .into_response()
+    (status, encoded_json_response(serde_json::to_vec(value).unwrap_or_default())).into_response()
 }
 
 /// Answers with a document that is written already.
@@ -102,10 +98,7 @@ mod tests {
     #[test]
     fn the_next_page_has_the_same_filter() {
         let expected = "<?state=failed&label=a%3Db%3Ec&cursor=7>; rel=\"next\"";
-        assert_eq!(
-            next_page_link(Some("state=failed&cursor=3&label=a%3Db>c"), "7"),
-            expected
-        );
+        assert_eq!(next_page_link(Some("state=failed&cursor=3&label=a%3Db>c"), "7"), expected);
         assert_eq!(next_page_link(None, "7"), "<?cursor=7>; rel=\"next\"");
     }
 }

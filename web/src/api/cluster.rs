@@ -137,8 +137,7 @@ async fn transfer_leadership(
 }
 
 async fn list_workers(input: &ParsedRequest, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, v1::WorkersRequest::default(), WorkerView::new)
-        .await
+    page.fetch_and_respond(input, v1::WorkersRequest::default(), WorkerView::new).await
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -150,38 +149,27 @@ struct DrainWorkerBody {
 
 async fn drain(input: &ParsedRequest, DrainWorkerBody { note }: DrainWorkerBody) -> HandlerResult {
     let worker = input.path_param("worker").to_owned();
-    let request = v1::DrainWorkerRequest {
-        request: None,
-        worker: worker.clone(),
-        note,
-    };
+    let request = v1::DrainWorkerRequest { request: None, worker: worker.clone(), note };
     input.call_grpc(request).await?;
     Ok(json_response(&WorkerDrainView { worker, drained: true }))
 }
 
 async fn undrain(input: &ParsedRequest) -> HandlerResult {
     let worker = input.path_param("worker").to_owned();
-    let request = v1::UndrainWorkerRequest {
-        request: None,
-        worker: worker.clone(),
-    };
+    let request = v1::UndrainWorkerRequest { request: None, worker: worker.clone() };
     input.call_grpc(request).await?;
     Ok(json_response(&WorkerDrainView { worker, drained: false }))
 }
 
 async fn forget_worker(input: &ParsedRequest) -> HandlerResult {
     let worker = input.path_param("worker").to_owned();
-    let request = v1::ForgetWorkerRequest {
-        request: None,
-        worker: worker.clone(),
-    };
+    let request = v1::ForgetWorkerRequest { request: None, worker: worker.clone() };
     input.call_grpc(request).await?;
     Ok(json_response(&ForgottenWorkerView { worker }))
 }
 
 async fn list_spool(input: &ParsedRequest, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, v1::ShowSpoolRequest::default(), SpoolView::new)
-        .await
+    page.fetch_and_respond(input, v1::ShowSpoolRequest::default(), SpoolView::new).await
 }
 
 async fn clear_spool(input: &ParsedRequest) -> HandlerResult {
@@ -212,9 +200,7 @@ async fn start_scheduler(input: &ParsedRequest) -> HandlerResult {
 async fn reset_clock(input: &ParsedRequest) -> HandlerResult {
     let request = v1::ResetClockRequest { request: None };
     let reply = input.call_grpc(request).await?;
-    Ok(json_response(&ClockView {
-        now: format_instant(reply.now_unix_ms),
-    }))
+    Ok(json_response(&ClockView { now: format_instant(reply.now_unix_ms) }))
 }
 
 fn setting_list_response(input: &ParsedRequest, reply: v1::ConfigReply) -> HandlerResult {
@@ -238,12 +224,8 @@ fn setting_values(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
         Value::Array(items) => items.iter().map(text).collect(),
         value => text(value).map(|text| vec![text]),
     };
-    let problem = || {
-        Rejection::invalid(
-            key,
-            "is not a text, a number or a list of them; null returns to the built-in value",
-        )
-    };
+    let problem =
+        || Rejection::invalid(key, "is not a text, a number or a list of them; null returns to the built-in value");
     texts.ok_or_else(|| problem().into())
 }
 
@@ -254,18 +236,10 @@ async fn set_config(input: &ParsedRequest) -> HandlerResult {
         if value.is_null() {
             unset.push(key.clone());
         } else {
-            set.extend(
-                setting_values(key, value)?
-                    .into_iter()
-                    .map(|text| v1::Param::new(key, text)),
-            );
+            set.extend(setting_values(key, value)?.into_iter().map(|text| v1::Param::new(key, text)));
         }
     }
-    let request = v1::SetConfigRequest {
-        request: None,
-        set,
-        unset,
-    };
+    let request = v1::SetConfigRequest { request: None, set, unset };
     let reply = input.call_grpc(request).await?;
     setting_list_response(input, reply)
 }
@@ -331,14 +305,8 @@ impl Calendar {
             ("invert", self.invert),
             ("strict", self.strict),
         ];
-        if let Some((field, _)) = of_source
-            .into_iter()
-            .find(|(_, is_given)| *is_given && self.url.is_none())
-        {
-            return Err(Rejection::invalid(
-                field,
-                "applies only to a file; expected its address in url",
-            ));
+        if let Some((field, _)) = of_source.into_iter().find(|(_, is_given)| *is_given && self.url.is_none()) {
+            return Err(Rejection::invalid(field, "applies only to a file; expected its address in url"));
         }
         let not_a_date = |text: &str| {
             Rejection::invalid(
@@ -346,16 +314,12 @@ impl Calendar {
                 format!("{:?} is not a date, for example 2027-12-24", truncate_for_message(text)),
             )
         };
-        let days = self
-            .days
-            .iter()
-            .map(|text| parse_epoch_day(text).ok_or_else(|| not_a_date(text)));
+        let days = self.days.iter().map(|text| parse_epoch_day(text).ok_or_else(|| not_a_date(text)));
         let intervals = self.intervals.iter().map(|Interval { from, to }| {
             match (from.unix_ms("intervals", scope)?, to.unix_ms("intervals", scope)?) {
-                (from_unix_ms, to_unix_ms) if from_unix_ms < to_unix_ms => Ok(v1::ClosedInterval {
-                    from_unix_ms,
-                    to_unix_ms,
-                }),
+                (from_unix_ms, to_unix_ms) if from_unix_ms < to_unix_ms => {
+                    Ok(v1::ClosedInterval { from_unix_ms, to_unix_ms })
+                }
                 _ => Err(Rejection::invalid("intervals", "one does not end after its beginning")),
             }
         });
@@ -390,10 +354,7 @@ async fn set_calendar(input: &ParsedRequest, calendar: Calendar) -> HandlerResul
     };
     let reply = input.call_grpc(request).await?;
     let generation = reply.generation;
-    Ok(with_generation_etag(
-        json_response(&ChangedCalendarView::new(&name, reply)),
-        generation,
-    ))
+    Ok(with_generation_etag(json_response(&ChangedCalendarView::new(&name, reply)), generation))
 }
 
 async fn delete_calendar(input: &ParsedRequest) -> HandlerResult {

@@ -58,10 +58,9 @@ impl IdempotencyKey {
     /// Returns the key of a call. `namespace` is the one in which the caller's key is unique; empty for `default`.
     pub(super) fn to_request_key(&self, namespace: &str) -> RequestKey {
         let key = match self {
-            Self::Given(key) => request_key::Key::Caller(CallerKey {
-                namespace: namespace.to_owned(),
-                key: key.clone(),
-            }),
+            Self::Given(key) => {
+                request_key::Key::Caller(CallerKey { namespace: namespace.to_owned(), key: key.clone() })
+            }
             Self::Made { expires_at, nonce } => request_key::Key::Client(ClientKey {
                 expires_at_unix_ms: *expires_at,
                 nonce_high: (nonce >> 64) as u64,
@@ -85,10 +84,7 @@ impl IdempotencyKey {
 
 /// Reads a key that a node has made for an earlier request.
 fn parse_generated_key(text: &str) -> Option<IdempotencyKey> {
-    let (expires_at, nonce) = text
-        .strip_prefix(GENERATED_KEY_PREFIX)?
-        .strip_prefix('-')?
-        .split_once('-')?;
+    let (expires_at, nonce) = text.strip_prefix(GENERATED_KEY_PREFIX)?.strip_prefix('-')?.split_once('-')?;
     Some(IdempotencyKey::Made {
         expires_at: expires_at.parse().ok()?,
         nonce: u128::from_str_radix(nonce, 16).ok().filter(|_| nonce.len() == 32)?,
@@ -106,18 +102,9 @@ mod tests {
         let first = IdempotencyKey::from_headers(&headers, now).unwrap();
         assert_ne!(first, IdempotencyKey::from_headers(&headers, now).unwrap());
         headers.insert(IDEMPOTENCY_KEY, first.to_header_value().unwrap());
-        assert_eq!(
-            IdempotencyKey::from_headers(&headers, now.plus_millis(5_000)).unwrap(),
-            first
-        );
-        assert_eq!(
-            first.for_step("42:1").to_request_key(""),
-            first.for_step("42:1").to_request_key("")
-        );
-        assert_ne!(
-            first.for_step("42:1").to_request_key(""),
-            first.for_step("42:2").to_request_key("")
-        );
+        assert_eq!(IdempotencyKey::from_headers(&headers, now.plus_millis(5_000)).unwrap(), first);
+        assert_eq!(first.for_step("42:1").to_request_key(""), first.for_step("42:1").to_request_key(""));
+        assert_ne!(first.for_step("42:1").to_request_key(""), first.for_step("42:2").to_request_key(""));
     }
 
     #[test]
@@ -130,17 +117,8 @@ mod tests {
             IdempotencyKey::from_headers(&headers, Timestamp::EPOCH)
         };
         assert_eq!(read("\"a b\"").unwrap(), IdempotencyKey::Given("a b".to_owned()));
-        assert_eq!(
-            read("once-upon-a-time").unwrap(),
-            IdempotencyKey::Given("once-upon-a-time".to_owned())
-        );
-        for wrong in [
-            "",
-            "\"\"",
-            "a\tb",
-            &"x".repeat(201),
-            &format!("\"{}\"", "x".repeat(200)),
-        ] {
+        assert_eq!(read("once-upon-a-time").unwrap(), IdempotencyKey::Given("once-upon-a-time".to_owned()));
+        for wrong in ["", "\"\"", "a\tb", &"x".repeat(201), &format!("\"{}\"", "x".repeat(200))] {
             assert_eq!(read(wrong).unwrap_err().status.as_u16(), 422, "{wrong}");
         }
     }

@@ -60,11 +60,7 @@ async fn handle_wrong_method(request: Request) -> Response {
     let is_meant = |route: &&Route| route.matches_path(path) && (route.path == path || !is_fixed);
     let known = table::routes().iter().filter(is_meant);
     let methods: Vec<&str> = known.map(|route| route.method.as_str()).collect();
-    let detail = format!(
-        "{} is not accepted here; expected {}",
-        request.method(),
-        methods.join(", ")
-    );
+    let detail = format!("{} is not accepted here; expected {}", request.method(), methods.join(", "));
     let problem = Problem::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED);
     problem.into_response()
 }

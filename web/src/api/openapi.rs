@@ -56,28 +56,15 @@ fn build_document() -> Value {
 /// Returns the name of an operation: `get_tasks_task` for `GET /tasks/{task}`.
 pub(super) fn operation_id(route: &Route) -> String {
     let path = route.path.trim_end_matches(".json").replace(['{', '}'], "");
-    format!(
-        "{}{}",
-        route.method.as_str().to_lowercase(),
-        path.replace(['/', '-'], "_")
-    )
+    format!("{}{}", route.method.as_str().to_lowercase(), path.replace(['/', '-'], "_"))
 }
 
 fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
-    let names = route
-        .path
-        .split('/')
-        .filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
+    let names = route.path.split('/').filter_map(|part| part.strip_prefix('{')?.strip_suffix('}'));
     let mut parameters: Vec<Value> = names
         .map(|name| json!({ "name": name, "in": "path", "required": true, "schema": path_parameter_schema(name) }))
         .collect();
-    parameters.extend(
-        route
-            .query
-            .fields
-            .iter()
-            .map(|(name, field)| query_parameter(name, field.clone())),
-    );
+    parameters.extend(route.query.fields.iter().map(|(name, field)| query_parameter(name, field.clone())));
     if route.is_mutating() {
         let text = "Makes it safe to repeat the request for 24 hours: the same key gets the first answer";
         let schema = json!({ "type": "string", "pattern": "^[ -~]{1,200}$" });
@@ -87,11 +74,7 @@ fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &
         let text = "The ETag of the state that is to be changed; PUT and PATCH of tasks also take *";
         let schema = json!({ "type": "string", "pattern": "^(\"[1-9][0-9]{0,18}\"|\\*)$" });
         parameters.push(header_parameter("if-match", text, &schema));
-        parameters.push(header_parameter(
-            "if-none-match",
-            "* only creates",
-            &json!({ "enum": ["*"] }),
-        ));
+        parameters.push(header_parameter("if-none-match", "* only creates", &json!({ "enum": ["*"] })));
     }
     let mut operation = json!({
         "operationId": operation_id(route),
@@ -176,11 +159,8 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
             ] },
         }),
         BodyKind::Fields | BodyKind::Unparsed => {
-            let properties = route
-                .fields
-                .fields
-                .iter()
-                .map(|(name, field)| (name.clone(), make_nullable(field.clone())));
+            let properties =
+                route.fields.fields.iter().map(|(name, field)| (name.clone(), make_nullable(field.clone())));
             json!({
                 "type": "object",
                 "properties": properties.collect::<Map<_, _>>(),
@@ -238,10 +218,7 @@ fn response_links(route: &Route) -> Option<Value> {
     };
     let uses = |other: &&Route| other.path.contains(&format!("{{{path}}}"));
     let link = |other: &Route| {
-        (
-            operation_id(other),
-            json!({ "operationId": operation_id(other), "parameters": { (path): id } }),
-        )
+        (operation_id(other), json!({ "operationId": operation_id(other), "parameters": { (path): id } }))
     };
     Some(routes().iter().filter(uses).map(link).collect::<Map<_, _>>().into())
 }
@@ -256,10 +233,7 @@ mod tests {
     fn each_operation_has_a_name_of_its_own() {
         let names: BTreeSet<String> = routes().iter().map(operation_id).collect();
         assert_eq!(names.len(), routes().len());
-        assert!(
-            names.contains("get_tasks_task") && names.contains("post_nodes_hand_over"),
-            "{names:?}"
-        );
+        assert!(names.contains("get_tasks_task") && names.contains("post_nodes_hand_over"), "{names:?}");
     }
 
     #[test]
@@ -276,10 +250,7 @@ mod tests {
         }
         let all = build_document();
         check(&all, &all);
-        assert!(
-            all.pointer("/components/schemas/TaskDocument/properties/policy")
-                .is_some()
-        );
+        assert!(all.pointer("/components/schemas/TaskDocument/properties/policy").is_some());
     }
 
     /// `UPDATE_GOLDEN=1` rewrites the file; read the diff.

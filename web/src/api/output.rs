@@ -54,10 +54,7 @@ async fn stream_run_output(input: &ParsedRequest, logs: OutputQuery) -> HandlerR
     let data = stream::once(future::ready(Ok(first.data))).chain(rest);
     let mut response = Body::from_stream(data).into_response();
     let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_TYPE,
-        HeaderValue::from_static("text/plain; charset=utf-8"),
-    );
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
     headers.insert(ATTEMPT_HEADER, attempt.into());
     headers.insert(OFFSET_HEADER, offset.into());
     if is_tail {

@@ -143,18 +143,10 @@ impl TryFrom<String> for AttemptName {
         let parse = || {
             let (run, token) = text.split_once('@')?;
             let (index, position) = token.split_once('.')?;
-            let token = AttemptToken {
-                index: index.parse().ok()?,
-                position: position.parse().ok()?,
-            };
+            let token = AttemptToken { index: index.parse().ok()?, position: position.parse().ok()? };
             Some(Self(attempt_to_wire(run.parse().ok()?, token)))
         };
-        parse().ok_or_else(|| {
-            format!(
-                "{:?} is not an attempt, such as 42:3@1057.0",
-                truncate_for_message(&text)
-            )
-        })
+        parse().ok_or_else(|| format!("{:?} is not an attempt, such as 42:3@1057.0", truncate_for_message(&text)))
     }
 }
 
@@ -251,9 +243,7 @@ impl Poll {
     }
 
     fn into_message(self, now: Timestamp) -> Result<pb::PollRequest, Rejection> {
-        let journal = u128::from_str_radix(&self.instance, 16)
-            .ok()
-            .filter(|_| self.instance.len() == 32);
+        let journal = u128::from_str_radix(&self.instance, 16).ok().filter(|_| self.instance.len() == 32);
         let journal = journal.ok_or_else(|| Rejection::invalid("instance", "expected 32 random hexadecimal digits"))?;
         let (journal_high, journal_low) = journal_id_to_wire(journal);
         let (draining, running) = (self.slots == 0, self.running.unwrap_or_default());
@@ -277,9 +267,7 @@ impl Poll {
             ..pb::PollRequest::default()
         };
         for running in running {
-            request
-                .outputs
-                .extend(output_tail(running.attempt, running.output, running.output_size));
+            request.outputs.extend(output_tail(running.attempt, running.output, running.output_size));
             if running.progress.is_some() || running.message.is_some() {
                 request.progress.push(pb::Progress {
                     attempt: Some(running.attempt.0),
@@ -306,11 +294,8 @@ impl Poll {
 
 impl EndedAttempt {
     fn add_to(self, request: &mut pb::PollRequest, now: Timestamp) {
-        let (attempt, reason) = (
-            Some(self.attempt.0),
-            self.reason
-                .map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0),
-        );
+        let (attempt, reason) =
+            (Some(self.attempt.0), self.reason.map_or_else(|| "its worker gave no reason".to_owned(), |text| text.0));
         let verdict = match self.outcome {
             Outcome::Refused => return request.nacks.push(pb::Nack { attempt, reason }),
             Outcome::Finished => pb::Verdict::Success,
@@ -330,13 +315,8 @@ impl EndedAttempt {
             result: storable_result(self.raw_result).into(),
             ..pb::Result::default()
         };
-        request
-            .outputs
-            .extend(output_tail(self.attempt, self.output, self.output_size));
-        request.completed.push(pb::Completed {
-            attempt,
-            result: Some(result),
-        });
+        request.outputs.extend(output_tail(self.attempt, self.output, self.output_size));
+        request.completed.push(pb::Completed { attempt, result: Some(result) });
     }
 }
 
@@ -351,12 +331,7 @@ fn output_tail(attempt: AttemptName, output: Option<Text>, size: Option<u64>) ->
 
 impl PollAnswer {
     fn into_json(self) -> String {
-        let Self {
-            start,
-            stop,
-            recorded,
-            send_output,
-        } = self;
+        let Self { start, stop, recorded, send_output } = self;
         let write = |mut attempt: AttemptToStart| {
             let payload = attempt.payload.take();
             raw_json::write_with_member(&attempt, "payload", payload.as_deref())
@@ -368,17 +343,10 @@ impl PollAnswer {
 
     fn from_message(reply: pb::PollReply) -> Result<Self, WireError> {
         let names = |attempts: &[pb::Attempt]| -> Result<_, WireError> {
-            attempts
-                .iter()
-                .map(|attempt| attempt_from_wire(Some(attempt)).map(format_attempt))
-                .collect()
+            attempts.iter().map(|attempt| attempt_from_wire(Some(attempt)).map(format_attempt)).collect()
         };
         Ok(Self {
-            start: reply
-                .start
-                .into_iter()
-                .map(AttemptToStart::from_message)
-                .collect::<Result<_, _>>()?,
+            start: reply.start.into_iter().map(AttemptToStart::from_message).collect::<Result<_, _>>()?,
             stop: names(&reply.stop)?,
             recorded: names(&reply.recorded)?,
             send_output: names(&reply.send_output)?,
@@ -415,11 +383,7 @@ impl AttemptToStart {
             stop_after_ms: timeouts.map(|(stop, _)| stop.as_millis() as u64),
             kill_after_ms: timeouts.map(|(_, kill)| kill.as_millis() as u64),
             params: job.params.into_iter().collect(),
-            inputs: job
-                .inputs
-                .into_iter()
-                .map(|(task, result)| (task, decode_result(&result)))
-                .collect(),
+            inputs: job.inputs.into_iter().map(|(task, result)| (task, decode_result(&result))).collect(),
             follows: job.follows.map(|run| run.to_string()),
             last_result: decode_result(&job.last_result),
             traceparent: job.trace.map(|trace| trace.to_string()),

@@ -19,10 +19,8 @@ pub(super) fn routes() -> Vec<Route> {
 }
 
 async fn list(input: &ParsedRequest, page: Page) -> HandlerResult {
-    let request = v1::ListQueuesRequest {
-        namespace: input.request_scope().namespace_filter(None),
-        ..Default::default()
-    };
+    let request =
+        v1::ListQueuesRequest { namespace: input.request_scope().namespace_filter(None), ..Default::default() };
     page.fetch_and_respond(input, request, QueueView::from).await
 }
 

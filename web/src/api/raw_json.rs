@@ -46,13 +46,7 @@ mod tests {
 
     #[test]
     fn member_is_read_and_written_with_its_own_spelling() {
-        for value in [
-            "1.10",
-            "null",
-            "[]",
-            r#"{"b": 18446744073709551616, "a": "}"}"#,
-            r#""\ud83d""#,
-        ] {
+        for value in ["1.10", "null", "[]", r#"{"b": 18446744073709551616, "a": "}"}"#, r#""\ud83d""#] {
             let object = format!(r#" {{ "a" : "x" , "b": {{"x": 0}}, "\u0078" : {value}}} "#);
             assert_eq!(member(object.as_bytes(), "x"), Some(value.as_bytes()));
             assert_eq!(member(object.as_bytes(), "y"), None);

@@ -146,9 +146,7 @@ impl Route {
     /// Adds the fields of a request struct as parameters of the query, unless the path has them.
     pub(super) fn query<T: JsonSchema>(mut self) -> Self {
         self.query.add::<T>();
-        self.query
-            .fields
-            .retain(|name, _| !self.path.contains(&format!("{{{name}}}")));
+        self.query.fields.retain(|name, _| !self.path.contains(&format!("{{{name}}}")));
         self
     }
 
@@ -315,14 +313,10 @@ async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     if length.is_some_and(|length| length > MESSAGE_BYTES_MAX) {
         return Err(too_large());
     }
-    to_bytes(body, MESSAGE_BYTES_MAX)
-        .await
-        .map_err(|error| match error.source() {
-            Some(source) if source.is::<LengthLimitError>() => too_large(),
-            _ => {
-                Problem::malformed("body", format!("did not arrive: {error}")).with_status(StatusCode::REQUEST_TIMEOUT)
-            }
-        })
+    to_bytes(body, MESSAGE_BYTES_MAX).await.map_err(|error| match error.source() {
+        Some(source) if source.is::<LengthLimitError>() => too_large(),
+        _ => Problem::malformed("body", format!("did not arrive: {error}")).with_status(StatusCode::REQUEST_TIMEOUT),
+    })
 }
 
 /// Returns the type of a body, without its parameters. A body without a type is JSON.
@@ -392,10 +386,7 @@ pub(super) enum Precondition {
 
 impl Precondition {
     fn from_request(parts: &Parts, is_known: bool) -> Result<Self, Problem> {
-        let (wanted, unwanted) = (
-            parts.headers.get(header::IF_MATCH),
-            parts.headers.get(header::IF_NONE_MATCH),
-        );
+        let (wanted, unwanted) = (parts.headers.get(header::IF_MATCH), parts.headers.get(header::IF_NONE_MATCH));
         if parts.method == Method::GET || (wanted.is_none() && unwanted.is_none()) {
             return Ok(Self::None);
         }
@@ -461,10 +452,7 @@ impl ParsedRequest {
         let is_empty = bytes.trim_ascii().is_empty();
         let object = || match parse_json(&self.parts, bytes)? {
             Value::Object(fields) => Ok(fields),
-            _ => Err(Problem::from(Rejection::invalid(
-                "body",
-                "is not a JSON object; expected for example {}",
-            ))),
+            _ => Err(Problem::from(Rejection::invalid("body", "is not a JSON object; expected for example {}"))),
         };
         match self.route.body {
             BodyKind::Nothing if is_empty => {}
@@ -518,10 +506,7 @@ impl ParsedRequest {
     /// Makes a call. A change without a key of its own gets that of the HTTP request.
     pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
         let request = tonic::Request::new(request.with_request_key(|| self.key.to_request_key("")));
-        Ok(Stub::new(InProcessTransport::new(&self.node, &self.parts))
-            .unary(request)
-            .await?
-            .into_inner())
+        Ok(Stub::new(InProcessTransport::new(&self.node, &self.parts)).unary(request).await?.into_inner())
     }
 
     /// Makes a call that has a stream of replies.
@@ -548,11 +533,7 @@ impl ParsedRequest {
 
     /// Returns what the names and times of the request refer to.
     pub(super) fn request_scope(&self) -> RequestScope<'_> {
-        RequestScope {
-            namespace: self.query.get(NAMESPACE).and_then(Value::as_str),
-            now: self.now,
-            zone: None,
-        }
+        RequestScope { namespace: self.query.get(NAMESPACE).and_then(Value::as_str), now: self.now, zone: None }
     }
 
     /// Returns the task of the path: digits are an id, everything else is a name.
@@ -581,13 +562,7 @@ mod tests {
 
     #[test]
     fn body_memory_estimate_counts_every_value_separator() {
-        for (item, is_json) in [
-            ("1,", true),
-            ("-\n", false),
-            ("a:\r", false),
-            ("- ", false),
-            ("a:\u{2028}", false),
-        ] {
+        for (item, is_json) in [("1,", true), ("-\n", false), ("a:\r", false), ("- ", false), ("a:\u{2028}", false)] {
             let memory = estimate_body_memory(item.repeat(10).as_bytes(), is_json).unwrap();
             assert!(memory >= 10 * PARSED_VALUE_BYTES_MAX, "{item:?}: {memory}");
         }
@@ -623,12 +598,9 @@ mod tests {
             parse_documents(&parts(Method::POST, headers.as_slice()), text.as_bytes()).map(|documents| documents.len())
         };
         let json = r#"{"action":{"sample":"ok"}}"#;
-        for kind in [
-            None,
-            Some("application/json"),
-            Some("Application/JSON; charset=utf-8"),
-            Some("application/x+json"),
-        ] {
+        for kind in
+            [None, Some("application/json"), Some("Application/JSON; charset=utf-8"), Some("application/x+json")]
+        {
             assert_eq!(read(kind, json).unwrap(), 1, "{kind:?}");
         }
         assert_eq!(read(Some("application/yaml"), "action: {sample: ok}").unwrap(), 1);
@@ -639,9 +611,6 @@ mod tests {
         assert_eq!(repeated.unwrap_err().status.as_u16(), 422);
         assert_eq!(read(None, "{").unwrap_err().status.as_u16(), 400);
         let problem = read(None, r#"{"policy":{"tries":"x"}}"#).unwrap_err();
-        assert_eq!(
-            (problem.status.as_u16(), problem.failure.field.as_str()),
-            (422, "policy.tries")
-        );
+        assert_eq!((problem.status.as_u16(), problem.failure.field.as_str()), (422, "policy.tries"));
     }
 }

@@ -53,16 +53,14 @@ pub(super) fn routes() -> Vec<Route> {
 /// Returns the run of the path, for example `42:3`.
 pub(super) fn run_id_from_path(input: &ParsedRequest) -> Result<v1::RunId, Problem> {
     let run: Result<RunId, _> = input.path_param("run").parse();
-    run.map(to_wire::run_id)
-        .map_err(|error| Rejection::invalid("run", error.to_string()).into())
+    run.map(to_wire::run_id).map_err(|error| Rejection::invalid("run", error.to_string()).into())
 }
 
 async fn list(input: &ParsedRequest, mut filter: ListRuns, page: Page) -> HandlerResult {
     if !input.path_param("task").is_empty() {
         filter.task = Some(input.path_param("task").to_owned());
     }
-    page.fetch_and_respond(input, filter.to_message(&input.request_scope())?, RunView::new)
-        .await
+    page.fetch_and_respond(input, filter.to_message(&input.request_scope())?, RunView::new).await
 }
 
 async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
@@ -82,16 +80,12 @@ async fn explain(input: &ParsedRequest) -> HandlerResult {
 
 async fn retry(input: &ParsedRequest) -> HandlerResult {
     let run = Some(run_id_from_path(input)?);
-    Ok(json_response(&ChangedRunView::from(
-        input.call_grpc(v1::RetryRequest { request: None, run }).await?,
-    )))
+    Ok(json_response(&ChangedRunView::from(input.call_grpc(v1::RetryRequest { request: None, run }).await?)))
 }
 
 async fn cancel(input: &ParsedRequest) -> HandlerResult {
     let run = Some(run_id_from_path(input)?);
-    Ok(json_response(&ChangedRunView::from(
-        input.call_grpc(v1::CancelRequest { request: None, run }).await?,
-    )))
+    Ok(json_response(&ChangedRunView::from(input.call_grpc(v1::CancelRequest { request: None, run }).await?)))
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -103,20 +97,12 @@ struct CancelAllQuery {
 
 async fn cancel_runs_of_task(input: &ParsedRequest, CancelAllQuery { backfills }: CancelAllQuery) -> HandlerResult {
     let task = input.request_scope().parse_task_ref(input.path_param("task"));
-    let reply = input
-        .call_grpc(v1::CancelAllRequest {
-            request: None,
-            task,
-            backfills,
-        })
-        .await?;
+    let reply = input.call_grpc(v1::CancelAllRequest { request: None, task, backfills }).await?;
     page_response(input, reply.runs.into_iter().map(ChangedRunView::from), "")
 }
 
 async fn resolve_run_outcome(input: &ParsedRequest, request: ResolveLostRun) -> HandlerResult {
-    Ok(json_response(&ChangedRunView::from(
-        input.call_grpc(request.to_message(run_id_from_path(input)?)).await?,
-    )))
+    Ok(json_response(&ChangedRunView::from(input.call_grpc(request.to_message(run_id_from_path(input)?)).await?)))
 }
 
 /// Result of a change of all runs that match a filter.
@@ -140,25 +126,12 @@ pub(super) struct SkippedRun {
 
 async fn retry_all(input: &ParsedRequest, filter: ListRuns, page: Page) -> HandlerResult {
     let failed = [v1::RunState::Failed, v1::RunState::Terminated];
-    change_matching_runs(input, &filter, page, &failed, |request, run| v1::RetryRequest {
-        request,
-        run,
-    })
-    .await
+    change_matching_runs(input, &filter, page, &failed, |request, run| v1::RetryRequest { request, run }).await
 }
 
 async fn cancel_all(input: &ParsedRequest, filter: ListRuns, page: Page) -> HandlerResult {
-    let alive = [
-        v1::RunState::Pending,
-        v1::RunState::Assigned,
-        v1::RunState::Running,
-        v1::RunState::Lost,
-    ];
-    change_matching_runs(input, &filter, page, &alive, |request, run| v1::CancelRequest {
-        request,
-        run,
-    })
-    .await
+    let alive = [v1::RunState::Pending, v1::RunState::Assigned, v1::RunState::Running, v1::RunState::Lost];
+    change_matching_runs(input, &filter, page, &alive, |request, run| v1::CancelRequest { request, run }).await
 }
 
 /// Changes a page of the matching runs, each under a key of its own. So a repeated request changes no run twice, also if a run was left out
@@ -183,10 +156,7 @@ async fn change_matching_runs<R: UnaryRpc>(
             (
                 run,
                 input
-                    .call_grpc(change(
-                        Some(input.key.for_step(format_run_id(run)).to_request_key("")),
-                        Some(run),
-                    ))
+                    .call_grpc(change(Some(input.key.for_step(format_run_id(run)).to_request_key("")), Some(run)))
                     .await,
             )
         })
@@ -200,10 +170,7 @@ async fn change_matching_runs<R: UnaryRpc>(
             Ok(_) => result.done += 1,
             // Nothing is lost: the same request under the same key continues.
             Err(problem) if is_retryable(problem.failure.kind()) => return Err(problem),
-            Err(problem) => result.skipped.push(SkippedRun {
-                run: format_run_id(run),
-                problem: problem.to_value(),
-            }),
+            Err(problem) => result.skipped.push(SkippedRun { run: format_run_id(run), problem: problem.to_value() }),
         }
     }
     Ok(json_response(&result))

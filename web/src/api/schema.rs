@@ -27,8 +27,7 @@ impl Schema {
             debug_assert!(known.is_none(), "two fields are named {name}");
         }
         let required = schema["required"].as_array().into_iter().flatten();
-        self.required
-            .extend(required.filter_map(Value::as_str).map(str::to_owned));
+        self.required.extend(required.filter_map(Value::as_str).map(str::to_owned));
     }
 
     /// Returns the values of a query, with the types of their fields.
@@ -44,10 +43,7 @@ impl Schema {
                 if let Value::Array(items) = values.entry(name).or_insert(Value::Array(Vec::new())) {
                     items.extend(text.split(separators).map(|text| parse_query_value(item, text)));
                 }
-            } else if values
-                .insert(name.to_string(), parse_query_value(field, &text))
-                .is_some()
-            {
+            } else if values.insert(name.to_string(), parse_query_value(field, &text)).is_some() {
                 return Err(Problem::malformed(&name, format!("{name} is given twice")));
             }
         }
@@ -61,10 +57,7 @@ impl Schema {
     pub(super) fn check(&self, mut values: Map<String, Value>) -> Result<Map<String, Value>, Problem> {
         for (name, value) in &values {
             let field = self.field(name)?;
-            let is_too_large = value
-                .as_u64()
-                .zip(field["maximum"].as_u64())
-                .is_some_and(|(given, most)| given > most);
+            let is_too_large = value.as_u64().zip(field["maximum"].as_u64()).is_some_and(|(given, most)| given > most);
             let is_other_word =
                 value.is_string() && field["enum"].as_array().is_some_and(|words| !words.contains(value));
             if is_too_large || is_other_word {
@@ -123,9 +116,7 @@ fn normalize_field_schema(mut field: Value) -> Value {
         keywords.remove("default");
         if keywords.get("type").is_some_and(|kind| kind == "integer") {
             let is_short = keywords.remove("format").is_some_and(|format| format == "uint32");
-            keywords
-                .entry("maximum")
-                .or_insert(if is_short { u32::MAX.into() } else { u64::MAX.into() });
+            keywords.entry("maximum").or_insert(if is_short { u32::MAX.into() } else { u64::MAX.into() });
         }
     }
     field
@@ -133,9 +124,7 @@ fn normalize_field_schema(mut field: Value) -> Value {
 
 /// Gives a text of a query the type of its field. A text that does not fit stays one, and is refused later.
 fn parse_query_value(field: &Value, text: &str) -> Value {
-    let is_instant = field["title"]
-        .as_str()
-        .is_some_and(|title| title.starts_with("an instant"));
+    let is_instant = field["title"].as_str().is_some_and(|title| title.starts_with("an instant"));
     match (field["type"].as_str(), text) {
         (Some("boolean"), "" | "1" | "true") => true.into(),
         (Some("boolean"), "0" | "false") => false.into(),
@@ -151,11 +140,7 @@ fn parse_query_value(field: &Value, text: &str) -> Value {
 fn wrong_value_error(name: &str, value: &Value, field: &Value) -> Problem {
     Rejection::invalid(
         name,
-        format!(
-            "{} is not {}",
-            truncate_for_message(&value.to_string()),
-            describe_accepted_values(field)
-        ),
+        format!("{} is not {}", truncate_for_message(&value.to_string()), describe_accepted_values(field)),
     )
     .into()
 }
@@ -202,21 +187,14 @@ mod tests {
 
     fn runs(text: &str) -> Result<ListRunsRequest, Problem> {
         let now = Timestamp::from_millis(100_000_000);
-        Ok(query::<ListRuns>(text)?.to_message(&RequestScope {
-            namespace: None,
-            now,
-            zone: None,
-        })?)
+        Ok(query::<ListRuns>(text)?.to_message(&RequestScope { namespace: None, now, zone: None })?)
     }
 
     #[test]
     fn query_string_converts_to_grpc_message() {
         let request =
             runs("since=1h&until=1970-01-02T01:00:00+01:00&state=FAILED,lost&label=a=b,c%3Dd&label=e=").unwrap();
-        assert_eq!(
-            (request.since_unix_ms, request.until_unix_ms),
-            (Some(96_400_000), Some(86_400_000))
-        );
+        assert_eq!((request.since_unix_ms, request.until_unix_ms), (Some(96_400_000), Some(86_400_000)));
         assert_eq!(request.states().collect::<Vec<_>>(), [RunState::Failed, RunState::Lost]);
         assert_eq!(json!(request.labels), json!({ "a": "b,c=d", "e": "" }));
         assert!(query::<ListTasks>("failing&paused=false").is_ok());
@@ -229,25 +207,13 @@ mod tests {
             (runs("x").err(), "x", 400, "since, state"),
             (runs("task=a&task=b").err(), "task", 400, "twice"),
             (runs("since=soon").err(), "since", 422, "2027-03-01T09:00:00Z"),
-            (
-                runs("state=failed,dead").err(),
-                "state",
-                422,
-                "\"dead\" is not one of pending, assigned",
-            ),
+            (runs("state=failed,dead").err(), "state", 422, "\"dead\" is not one of pending, assigned"),
             (runs("label=x").err(), "label", 422, "KEY=VALUE"),
             (query::<Limit>("limit=-1").err(), "limit", 422, "a whole number"),
             (query::<Limit>("limit=1001").err(), "limit", 422, "up to 1000"),
-            (
-                query::<ListTasks>("failing=perhaps").err(),
-                "failing",
-                422,
-                "true or false",
-            ),
+            (query::<ListTasks>("failing=perhaps").err(), "failing", 422, "true or false"),
         ] {
-            let Problem {
-                status: given, failure, ..
-            } = problem.expect(part);
+            let Problem { status: given, failure, .. } = problem.expect(part);
             assert_eq!((given.as_u16(), failure.field.as_str()), (status, field), "{part}");
             assert!(failure.message.contains(part), "{}", failure.message);
         }
@@ -266,11 +232,7 @@ mod tests {
             (json!({ "form": "a" }), "form", 400),
         ] {
             let problem = read(body.clone()).unwrap_err();
-            assert_eq!(
-                (problem.failure.field.as_str(), problem.status.as_u16()),
-                (field, status),
-                "{body}"
-            );
+            assert_eq!((problem.failure.field.as_str(), problem.status.as_u16()), (field, status), "{body}");
         }
     }
 }

@@ -35,23 +35,11 @@ mod tests {
     const CALLS_WITHOUT_ROUTE: [(Call, &str); 12] = [
         (Call::Update, "PUT and PATCH of a task take If-Match"),
         (Call::SubmitStream, "POST /v1/batch takes a thousand tasks at once"),
-        (
-            Call::Login,
-            "`schedcli login` keeps the personal token where it is safe",
-        ),
-        (
-            Call::Logout,
-            "`/logout` of the dashboard makes it, which is not part of this API",
-        ),
+        (Call::Login, "`schedcli login` keeps the personal token where it is safe"),
+        (Call::Logout, "`/logout` of the dashboard makes it, which is not part of this API"),
         (Call::Metrics, "it is a page of its own, /metrics"),
-        (
-            Call::Backup,
-            "`schedcli cluster backup` verifies that the file is complete",
-        ),
-        (
-            Call::Upgrade,
-            "`schedcli cluster upgrade` belongs to the installation of a release",
-        ),
+        (Call::Backup, "`schedcli cluster backup` verifies that the file is complete"),
+        (Call::Upgrade, "`schedcli cluster upgrade` belongs to the installation of a release"),
         (Call::Connect, "workers use POST /v1/poll"),
         (Call::Enter, "only nodes join"),
         (Call::SignOn, "only nodes sign people on"),
@@ -63,10 +51,7 @@ mod tests {
     fn every_grpc_call_has_a_route_or_is_exempt() {
         let mut covered: BTreeSet<Call> = routes().iter().flat_map(|route| route.calls).copied().collect();
         for (call, reason) in CALLS_WITHOUT_ROUTE {
-            assert!(
-                covered.insert(call),
-                "{call:?} has a route, and a reason to have none: {reason}"
-            );
+            assert!(covered.insert(call), "{call:?} has a route, and a reason to have none: {reason}");
         }
         let missing: Vec<_> = Call::ALL.iter().filter(|call| !covered.contains(call)).collect();
         assert!(missing.is_empty(), "add routes, or reasons here: {missing:?}");
@@ -90,11 +75,7 @@ mod tests {
         for route in routes() {
             for (name, field) in route.query.fields.iter().chain(&route.fields.fields) {
                 let help = field["description"].as_str().unwrap_or_default();
-                assert!(
-                    !help.ends_with('.') && !help.is_empty(),
-                    "{} {name}: {help}",
-                    route.path
-                );
+                assert!(!help.ends_with('.') && !help.is_empty(), "{} {name}: {help}", route.path);
             }
         }
     }

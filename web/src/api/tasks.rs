@@ -122,10 +122,7 @@ async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
 async fn read_tasks(input: &ParsedRequest) -> Result<Vec<Task>, Problem> {
     let documents = input.take_documents();
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
-        let problem = format!(
-            "has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}",
-            documents.len()
-        );
+        let problem = format!("has {} tasks; expected at most {SUBMIT_MANY_ITEMS_MAX}", documents.len());
         return Err(Rejection::invalid("body", problem).into());
     }
     let mut tasks = Vec::with_capacity(documents.len());
@@ -186,9 +183,7 @@ async fn submit_batch(input: &ParsedRequest, query: SubmitQuery) -> HandlerResul
     let mut tasks = read_tasks(input).await?;
     query.apply_to(&mut tasks)?;
     let numbered = tasks.iter().enumerate();
-    let items = numbered
-        .map(|(index, task)| build_submit_request(task, &input.key.for_step(index)))
-        .collect();
+    let items = numbered.map(|(index, task)| build_submit_request(task, &input.key.for_step(index))).collect();
     let reply = input.call_grpc(v1::SubmitManyRequest { items }).await?;
     let results = reply.results.into_iter().map(|item| match item.result {
         Some(submit_result::Result::Accepted(reply)) => {
@@ -197,14 +192,11 @@ async fn submit_batch(input: &ParsedRequest, query: SubmitQuery) -> HandlerResul
         Some(submit_result::Result::Refused(failure)) => Problem::from(failure).to_value(),
         None => Problem::new(FailureKind::OutcomeUnknown, "the task was not answered").to_value(),
     });
-    Ok(json_response(
-        &serde_json::json!({ "results": results.collect::<Vec<Value>>() }),
-    ))
+    Ok(json_response(&serde_json::json!({ "results": results.collect::<Vec<Value>>() })))
 }
 
 async fn list(input: &ParsedRequest, filter: ListTasks, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, filter.to_message(&input.request_scope())?, TaskView::new)
-        .await
+    page.fetch_and_respond(input, filter.to_message(&input.request_scope())?, TaskView::new).await
 }
 
 async fn fetch_task(input: &ParsedRequest, task: &TaskRef) -> Result<v1::GetTaskReply, Problem> {
@@ -229,10 +221,7 @@ async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     wait.until_ended(input, Subject::Task(to_wire::task_ref(&task))).await?;
     let reply = fetch_task(input, &task).await?;
     let generation = reply.task.as_ref().map_or(0, |task| task.generation);
-    Ok(with_generation_etag(
-        json_response(&TaskDetails::new(reply)),
-        generation,
-    ))
+    Ok(with_generation_etag(json_response(&TaskDetails::new(reply)), generation))
 }
 
 /// Answers with a task after a change.
@@ -335,9 +324,7 @@ async fn apply_task_change(input: &ParsedRequest, task: &TaskRef, mut request: v
 }
 
 async fn dequeue(input: &ParsedRequest, request: Dequeue) -> HandlerResult {
-    let reply = input
-        .call_grpc(request.to_message(input.path_param("task"), &input.request_scope()))
-        .await?;
+    let reply = input.call_grpc(request.to_message(input.path_param("task"), &input.request_scope())).await?;
     Ok(json_response(&ChangedTaskView::from(reply)))
 }
 
@@ -347,10 +334,7 @@ async fn pause(input: &ParsedRequest, request: Pause) -> HandlerResult {
 }
 
 async fn resume(input: &ParsedRequest) -> HandlerResult {
-    let request = v1::ResumeRequest {
-        request: None,
-        task: Some(to_wire::task_ref(&input.task_ref_from_path())),
-    };
+    let request = v1::ResumeRequest { request: None, task: Some(to_wire::task_ref(&input.task_ref_from_path())) };
     let reply = input.call_grpc(request).await?;
     changed_task_response(input, reply).await
 }
@@ -424,11 +408,8 @@ async fn list_occurrence_outcomes(
     let mut readings = 1;
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
     let runs = loop {
-        let request = v1::ListRunsRequest {
-            task: Some(to_wire::task_ref(&task)),
-            limit,
-            ..v1::ListRunsRequest::default()
-        };
+        let request =
+            v1::ListRunsRequest { task: Some(to_wire::task_ref(&task)), limit, ..v1::ListRunsRequest::default() };
         let runs = input.call_grpc(request).await?.runs;
         let now = fetch_task(input, &task).await?.ledger;
         let is_done = now == lines || readings == LEDGER_READS_MAX;
@@ -457,16 +438,11 @@ async fn list_next_occurrences(input: &ParsedRequest, next: NextOccurrencesQuery
     let after =
         Time::optional_unix_ms(&next.after, "after", &input.request_scope())?.map_or(input.now, Timestamp::from_millis);
     let caller = (input.principal, InProcessTransport::new(&input.node, &input.parts));
-    Ok(json_response(
-        &explain_schedule(&*input.node, caller, spec, after, count).await?,
-    ))
+    Ok(json_response(&explain_schedule(&*input.node, caller, spec, after, count).await?))
 }
 
 async fn delete_history(input: &ParsedRequest, request: DeleteHistory) -> HandlerResult {
     let request = request.to_message(input.path_param("task"), &input.request_scope())?;
     let reply = input.call_grpc(request).await?;
-    Ok(json_response(&DeletedHistoryView {
-        runs: reply.runs,
-        ledger_lines: reply.ledger_lines,
-    }))
+    Ok(json_response(&DeletedHistoryView { runs: reply.runs, ledger_lines: reply.ledger_lines }))
 }

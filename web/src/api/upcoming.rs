@@ -68,8 +68,7 @@ async fn list_upcoming_starts(
 }
 
 async fn list_concurrency_groups(input: &ParsedRequest, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, ListGroupsRequest::default(), ConcurrencyGroupView::from)
-        .await
+    page.fetch_and_respond(input, ListGroupsRequest::default(), ConcurrencyGroupView::from).await
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -91,9 +90,5 @@ async fn list_minute_totals(input: &ParsedRequest, range: MinuteTotalsQuery) -> 
     };
     let reply = input.call_grpc(request).await?;
     let past = reply.past.into_iter().map(MinuteTotalsView::from);
-    page_response(
-        input,
-        past.chain(reply.ahead.into_iter().map(MinuteTotalsView::from)),
-        "",
-    )
+    page_response(input, past.chain(reply.ahead.into_iter().map(MinuteTotalsView::from)), "")
 }

@@ -97,10 +97,7 @@ mod tests {
             String::from_utf8(encode_event(WatchEvent { id, event }).to_vec()).unwrap()
         };
         assert_eq!(written(None), "event: bookmark\ndata: {}\nid: 17.3\n\n");
-        assert_eq!(
-            written(Some(Event::Reset(WatchReset {}))),
-            "event: reset\ndata: {}\nid: 17.3\n\n"
-        );
+        assert_eq!(written(Some(Event::Reset(WatchReset {}))), "event: reset\ndata: {}\nid: 17.3\n\n");
         assert_eq!(
             written(Some(Event::Gone(WatchGone { task: 4, run: 2 }))),
             "event: gone\ndata: {\"task\":4,\"run\":\"4:2\"}\nid: 17.3\n\n"

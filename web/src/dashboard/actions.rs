@@ -76,13 +76,7 @@ enum ActionTargetKind {
 }
 
 /// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
-type ActionSpec = (
-    ActionKind,
-    &'static str,
-    ActionTargetKind,
-    &'static str,
-    Option<(&'static str, &'static str)>,
-);
+type ActionSpec = (ActionKind, &'static str, ActionTargetKind, &'static str, Option<(&'static str, &'static str)>);
 
 const ACTION_SPECS: [ActionSpec; 20] = [
     (ActionKind::Run, "run", Task, "started", None),
@@ -93,28 +87,16 @@ const ACTION_SPECS: [ActionSpec; 20] = [
         "dequeue",
         Task,
         "dequeued",
-        Some((
-            "Dequeue",
-            "There are no further starts, and no way to resume. Runs in progress continue.",
-        )),
+        Some(("Dequeue", "There are no further starts, and no way to resume. Runs in progress continue.")),
     ),
     (ActionKind::Move, "move", Task, "moved", None),
-    (
-        ActionKind::Backfill,
-        "backfill",
-        Task,
-        "started for the missed times",
-        None,
-    ),
+    (ActionKind::Backfill, "backfill", Task, "started for the missed times", None),
     (
         ActionKind::History,
         "history",
         Task,
         "without its history",
-        Some((
-            "Delete the history of",
-            "All ended runs with their output, and the ledger lines, are deleted.",
-        )),
+        Some(("Delete the history of", "All ended runs with their output, and the ledger lines, are deleted.")),
     ),
     (ActionKind::Retry, "retry", Run, "retried", None),
     (
@@ -127,23 +109,14 @@ const ACTION_SPECS: [ActionSpec; 20] = [
     (ActionKind::Failed, "failed", Run, "marked as failed", None),
     (ActionKind::Finished, "finished", Run, "marked as finished", None),
     (ActionKind::Again, "again", Run, "started again", None),
-    (
-        ActionKind::Dismiss,
-        "dismiss",
-        ActionTargetKind::Problem,
-        "dismissed",
-        None,
-    ),
+    (ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed", None),
     (ActionKind::RetryQueue, "retry-queue", Queue, "retried", None),
     (
         ActionKind::DismissQueue,
         "dismiss-queue",
         Queue,
         "dismissed",
-        Some((
-            "Dismiss the failed jobs of",
-            "They no longer count as failures. Their runs stay on the page Runs.",
-        )),
+        Some(("Dismiss the failed jobs of", "They no longer count as failures. Their runs stay on the page Runs.")),
     ),
     (ActionKind::Drain, "drain", Worker, "drained", None),
     (ActionKind::Undrain, "undrain", Worker, "given runs again", None),
@@ -153,20 +126,14 @@ const ACTION_SPECS: [ActionSpec; 20] = [
         "shutdown",
         Scheduler,
         "shut down",
-        Some((
-            "Shut down",
-            "No task starts until the scheduler is started again. Runs in progress continue.",
-        )),
+        Some(("Shut down", "No task starts until the scheduler is started again. Runs in progress continue.")),
     ),
     (
         ActionKind::ClearSpool,
         "clear-spool",
         Scheduler,
         "rid of all waiting operations",
-        Some((
-            "Clear the spool of",
-            "Operations that were accepted and wait are deleted, new tasks among them.",
-        )),
+        Some(("Clear the spool of", "Operations that were accepted and wait are deleted, new tasks among them.")),
     ),
 ];
 
@@ -271,20 +238,10 @@ impl Action {
             (false, Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
                 Some(item) => (vec![(*item).to_owned()], String::new()),
-                None => (
-                    form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(),
-                    String::new(),
-                ),
+                None => (form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(), String::new()),
             },
         };
-        Ok(Some(Self {
-            entry,
-            items,
-            cursor,
-            fields,
-            key,
-            until,
-        }))
+        Ok(Some(Self { entry, items, cursor, fields, key, until }))
     }
 
     /// Returns the confirmation question, unless the user has confirmed this number of items.
@@ -302,9 +259,7 @@ impl Action {
             let outcome = retry_until(self.until, || self.execute_item(visit, &item)).await;
             (item, outcome)
         };
-        let mut outcomes = stream::iter(self.items.clone())
-            .map(one)
-            .buffer_unordered(CONCURRENT_CHANGES_MAX);
+        let mut outcomes = stream::iter(self.items.clone()).map(one).buffer_unordered(CONCURRENT_CHANGES_MAX);
         let mut outcome = Outcome::default();
         while let Some((item, done)) = outcomes.next().await {
             match done {
@@ -329,11 +284,7 @@ impl Action {
         let mut scheduler = visit.grpc_client();
         let reply = match verb {
             ActionKind::Run => {
-                let call = v1::TriggerRequest {
-                    request,
-                    task: task(),
-                    params: Vec::new(),
-                };
+                let call = v1::TriggerRequest { request, task: task(), params: Vec::new() };
                 let run = scheduler.trigger(call).await?.into_inner().run;
                 return Ok(match run {
                     Some(run) => format!("Run {} was created.", format_run_id(run)),
@@ -354,11 +305,7 @@ impl Action {
                 scheduler.resume(call).await?.into_inner().name
             }
             ActionKind::Dequeue => {
-                let call = v1::DequeueRequest {
-                    request,
-                    task: task(),
-                    kill: false,
-                };
+                let call = v1::DequeueRequest { request, task: task(), kill: false };
                 let reply = scheduler.dequeue(call).await?.into_inner();
                 if !reply.dependents.is_empty() {
                     let (name, others) = (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
@@ -378,10 +325,7 @@ impl Action {
             }
             ActionKind::Backfill => {
                 let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
-                    return Err(Problem::malformed(
-                        "from",
-                        "Choose the first and the last start to run.",
-                    ));
+                    return Err(Problem::malformed("from", "Choose the first and the last start to run."));
                 };
                 let call = v1::BackfillRequest {
                     request,
@@ -398,11 +342,7 @@ impl Action {
                 });
             }
             ActionKind::History => {
-                let call = v1::DeleteHistoryRequest {
-                    request,
-                    task: task(),
-                    ..v1::DeleteHistoryRequest::default()
-                };
+                let call = v1::DeleteHistoryRequest { request, task: task(), ..v1::DeleteHistoryRequest::default() };
                 let deleted = scheduler.delete_history(call).await?.into_inner();
                 return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
             }
@@ -422,38 +362,25 @@ impl Action {
                     ActionKind::Finished => v1::Resolution::Finished,
                     _ => v1::Resolution::Retry,
                 };
-                let call = v1::ResolveRequest {
-                    request,
-                    run: Some(parse_run_id(item)?),
-                    resolution: resolution.into(),
-                };
+                let call =
+                    v1::ResolveRequest { request, run: Some(parse_run_id(item)?), resolution: resolution.into() };
                 scheduler.resolve(call).await?;
                 None
             }
             ActionKind::Dismiss => {
                 let (namespace, id) = split_namespace(item);
-                scheduler
-                    .dismiss_problem(v1::DismissProblemRequest { request, namespace, id })
-                    .await?;
+                scheduler.dismiss_problem(v1::DismissProblemRequest { request, namespace, id }).await?;
                 return Ok("The problem is dismissed.".to_owned());
             }
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
                 let ((namespace, queue), retry) = (split_namespace(item), verb == ActionKind::RetryQueue);
-                let call = v1::SettleQueueRequest {
-                    request,
-                    namespace,
-                    queue,
-                    retry,
-                };
+                let call = v1::SettleQueueRequest { request, namespace, queue, retry };
                 let jobs = scheduler.settle_queue(call).await?.into_inner().jobs;
                 return Ok(format!("{} {done}.", format_count(jobs, "job")));
             }
             ActionKind::Drain => {
-                let call = v1::DrainWorkerRequest {
-                    request,
-                    worker: item.to_owned(),
-                    note: fields.get("note").to_owned(),
-                };
+                let call =
+                    v1::DrainWorkerRequest { request, worker: item.to_owned(), note: fields.get("note").to_owned() };
                 scheduler.drain_worker(call).await?;
                 None
             }
@@ -486,10 +413,7 @@ impl Action {
     fn resubmit_fields(&self, cursor: &str) -> Vec<Field> {
         let own = ["key", "proof", "back", "sure", "cursor"];
         let fields = self.fields.iter().filter(|(name, _)| !own.contains(name));
-        let field = |(name, value): (&str, &str)| Field {
-            name: name.to_owned(),
-            value: value.to_owned(),
-        };
+        let field = |(name, value): (&str, &str)| Field { name: name.to_owned(), value: value.to_owned() };
         let mut fields: Vec<Field> = fields.map(field).collect();
         if !cursor.is_empty() {
             fields.push(field(("cursor", cursor)));
@@ -501,10 +425,7 @@ impl Action {
 
 /// Reads an item of the form `NAMESPACE=NAME`.
 fn split_namespace(item: &str) -> (String, String) {
-    form_urlencoded::parse(item.as_bytes())
-        .into_owned()
-        .next()
-        .unwrap_or_default()
+    form_urlencoded::parse(item.as_bytes()).into_owned().next().unwrap_or_default()
 }
 
 /// Repeats a call while the cluster cannot answer it, up to a deadline.
@@ -615,10 +536,7 @@ async fn show_confirmation(
     };
     let mut lines = vec![consequence.to_owned()];
     if !action.cursor.is_empty() {
-        lines.push(format!(
-            "These are the first {}. The others follow step by step.",
-            format_number(all as u64)
-        ));
+        lines.push(format!("These are the first {}. The others follow step by step.", format_number(all as u64)));
     }
     let page = ConfirmPage {
         question: format!("{question} {what}?"),
@@ -660,12 +578,7 @@ fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &s
     let page = ResultPage {
         heading,
         summary: format!("{}.", summary.join(", ")),
-        skipped: lines
-            .map(|(name, value)| Field {
-                name: name.clone(),
-                value: value.clone(),
-            })
-            .collect(),
+        skipped: lines.map(|(name, value)| Field { name: name.clone(), value: value.clone() }).collect(),
         has_more,
         fields: action.resubmit_fields(&action.cursor),
         back,
@@ -696,14 +609,7 @@ mod tests {
         for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42"] {
             assert_eq!(of(page), page);
         }
-        for foreign in [
-            "",
-            "//example.org",
-            "https://example.org",
-            "/ui/now",
-            "../login",
-            "nowhere",
-        ] {
+        for foreign in ["", "//example.org", "https://example.org", "/ui/now", "../login", "nowhere"] {
             assert_eq!(of(foreign), "now", "{foreign}");
         }
     }
@@ -715,21 +621,14 @@ mod tests {
             items: vec![String::new(); items],
             cursor: String::new(),
             fields: Fields::parse(fields.as_bytes()),
-            key: CsrfToken {
-                key: String::new(),
-                proof: String::new(),
-            },
+            key: CsrfToken { key: String::new(), proof: String::new() },
             until: Instant::now(),
         };
         assert!(action("retry", 1000, "").confirmation_question().is_none());
         assert!(action("dequeue", 1, "").confirmation_question().is_some());
         assert!(action("dequeue", 12, "sure=11").confirmation_question().is_some());
         assert!(action("dequeue", 12, "sure=12").confirmation_question().is_none());
-        assert!(
-            action("dequeue", 7, "sure=1000&cursor=x")
-                .confirmation_question()
-                .is_none()
-        );
+        assert!(action("dequeue", 7, "sure=1000&cursor=x").confirmation_question().is_none());
         assert!(action("dequeue", 7, "cursor=x").confirmation_question().is_some());
     }
 }

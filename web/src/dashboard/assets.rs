@@ -47,9 +47,7 @@ pub(super) async fn get(request: Request) -> Response {
 
 /// Returns a response, compressed if the browser can read that.
 pub(super) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static str, text: String) -> Response {
-    let accepted = request
-        .get(header::ACCEPT_ENCODING)
-        .and_then(|value| value.to_str().ok());
+    let accepted = request.get(header::ACCEPT_ENCODING).and_then(|value| value.to_str().ok());
     let is_accepted = accepted.is_some_and(|accepted| accepted.contains("gzip"));
     let kind = (header::CONTENT_TYPE, kind);
     if !is_accepted || text.len() < COMPRESSED_BYTES_MIN {
@@ -66,10 +64,7 @@ pub(super) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static st
 /// Adds the security headers to a response of the dashboard.
 pub(super) async fn add_security_headers(mut response: Response) -> Response {
     let headers = response.headers_mut();
-    headers.insert(
-        header::CONTENT_SECURITY_POLICY,
-        HeaderValue::from_static(CONTENT_POLICY),
-    );
+    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
     headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
     headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("same-origin"));
     headers.insert(header::VARY, HeaderValue::from_static("accept-encoding, cookie"));

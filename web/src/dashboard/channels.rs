@@ -28,13 +28,11 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 
 /// Carries out a form of the page.
 pub(super) async fn change(visit: PageRequest, body: Body) -> Response {
-    let read = read_form(body)
-        .await
-        .and_then(|form| Ok((CsrfToken::from_form(&visit.parts.headers, &form)?, form)));
+    let read = read_form(body).await.and_then(|form| Ok((CsrfToken::from_form(&visit.parts.headers, &form)?, form)));
     let (is_good, message) = match read {
-        Ok((key, form)) => execute(&visit, &key, &form)
-            .await
-            .unwrap_or_else(|problem| (false, problem.failure.message)),
+        Ok((key, form)) => {
+            execute(&visit, &key, &form).await.unwrap_or_else(|problem| (false, problem.failure.message))
+        }
         Err(problem) => return error_page_response(&visit, &problem),
     };
     visit.redirect("channels", is_good, &message)
@@ -42,48 +40,26 @@ pub(super) async fn change(visit: PageRequest, body: Body) -> Response {
 
 /// Returns whether the action went well, and what happened.
 async fn execute(visit: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<(bool, String), Problem> {
-    let (verb, channel) = form
-        .get("do")
-        .split_once(' ')
-        .unwrap_or(("set", form.get("name").trim()));
+    let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name").trim()));
     let (mut scheduler, name) = (visit.grpc_client(), channel.to_owned());
     let request = key.step_request_key(&format!("{verb} {channel}"));
     match verb {
         "set" => {
             let (address, format) = (form.get("address").trim().to_owned(), form.get("format").to_owned());
-            scheduler
-                .set_channel(v1::SetChannelRequest {
-                    request,
-                    name,
-                    address,
-                    format,
-                })
-                .await?;
+            scheduler.set_channel(v1::SetChannelRequest { request, name, address, format }).await?;
             if !form.get("default").is_empty() {
                 set_default(visit, key, channel, true).await?;
             }
         }
         "use" | "unuse" => set_default(visit, key, channel, verb == "use").await?,
         "delete" => {
-            scheduler
-                .delete_channel(v1::DeleteChannelRequest { request, name })
-                .await?;
+            scheduler.delete_channel(v1::DeleteChannelRequest { request, name }).await?;
             return Ok((true, format!("{channel} is deleted.")));
         }
         "test" => {
-            let test = scheduler
-                .test_channel(v1::TestChannelRequest { name })
-                .await?
-                .into_inner();
-            let verdict = if test.accepted {
-                "has accepted"
-            } else {
-                "has not accepted"
-            };
-            return Ok((
-                test.accepted,
-                format!("{channel} {verdict} the test message: {}", test.answer),
-            ));
+            let test = scheduler.test_channel(v1::TestChannelRequest { name }).await?.into_inner();
+            let verdict = if test.accepted { "has accepted" } else { "has not accepted" };
+            return Ok((test.accepted, format!("{channel} {verdict} the test message: {}", test.answer)));
         }
         _ => return Err(Problem::malformed("do", "Unknown action.")),
     }
@@ -93,13 +69,8 @@ async fn execute(visit: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<
 /// Adds a channel to the defaults of the cluster, or removes it.
 async fn set_default(visit: &PageRequest, key: &CsrfToken, name: &str, is_default: bool) -> Result<(), Problem> {
     let channels = visit.read_local(v1::ListChannelsRequest {}).await?.channels;
-    let others = channels
-        .iter()
-        .filter(|channel| channel.is_default && channel.name != name);
-    let names: Vec<&str> = others
-        .map(|channel| channel.name.as_str())
-        .chain(is_default.then_some(name))
-        .collect();
+    let others = channels.iter().filter(|channel| channel.is_default && channel.name != name);
+    let names: Vec<&str> = others.map(|channel| channel.name.as_str()).chain(is_default.then_some(name)).collect();
     let call = v1::SetConfigRequest {
         request: key.step_request_key(&format!("default {name}")),
         set: Vec::from_iter((!names.is_empty()).then(|| v1::Param::new(NOTIFY, names.join(",")))),

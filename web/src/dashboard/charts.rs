@@ -138,10 +138,7 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
             bar.expected += minute.starts;
         }
     }
-    let most = bars
-        .iter()
-        .map(|bar| bar.started.max(bar.failed).max(bar.expected))
-        .max();
+    let most = bars.iter().map(|bar| bar.started.max(bar.failed).max(bar.expected)).max();
     let most = 2 * round_up(most.unwrap_or(0).div_ceil(2));
     let height = |value: u64| {
         // The smallest value can still be seen.
@@ -150,11 +147,7 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     let [mut started, mut failed, mut gaps, mut expected] = [(); 4].map(|()| Path::default());
     let bottom = HEIGHT.cast_signed();
     for (bar, x) in bars.iter().zip((0..).step_by(4)) {
-        for (path, value) in [
-            (&mut started, bar.started),
-            (&mut failed, bar.failed),
-            (&mut expected, bar.expected),
-        ] {
+        for (path, value) in [(&mut started, bar.started), (&mut failed, bar.failed), (&mut expected, bar.expected)] {
             if value > 0 {
                 path.add_rectangle((x, bottom - height(value)), (3, height(value)));
             }
@@ -188,21 +181,14 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     ];
     let marks: String = kinds.iter().map(|(path, class, _)| path.to_svg(class)).collect();
     let drawn = kinds.iter().filter(|(path, ..)| !path.0.is_empty());
-    let unit = if per_step == 1 {
-        "minute".to_owned()
-    } else {
-        format!("{per_step} minutes")
-    };
+    let unit = if per_step == 1 { "minute".to_owned() } else { format!("{per_step} minutes") };
     format!(
         "<figure class=\"starts\"><svg class=\"chart\" role=\"img\" aria-label=\"Starts: {}\">{}<svg viewBox=\"0 0 {} {HEIGHT}\" preserveAspectRatio=\"none\">{marks}</svg></svg>{}{}</figure>",
         words.join("; "),
         draw_value_axis(most, format_number),
         steps * 4,
         draw_time_axis(range, clock, up),
-        draw_legend(
-            &format!("Runs per {unit}"),
-            drawn.map(|(_, class, word)| (*class, *word))
-        )
+        draw_legend(&format!("Runs per {unit}"), drawn.map(|(_, class, word)| (*class, *word)))
     )
 }
 
@@ -220,16 +206,12 @@ fn draw_value_axis(top: u64, format: fn(u64) -> String) -> String {
     let line = |(y, label): (u8, String)| {
         format!("<line x2=\"100%\" y1=\"{y}%\" y2=\"{y}%\"/><text x=\"-8\" y=\"{y}%\" dy=\"4\">{label}</text>")
     };
-    [(0, format(top)), (50, format(top / 2)), (100, "0".to_owned())]
-        .map(line)
-        .concat()
+    [(0, format(top)), (50, format(top / 2)), (100, "0".to_owned())].map(line).concat()
 }
 
 /// Says what a chart shows, and what each class of marks means.
 fn draw_legend<'a>(subject: &str, kinds: impl Iterator<Item = (&'a str, &'a str)>) -> String {
-    let keys: String = kinds
-        .map(|(class, word)| format!("<span class=\"{class}\">{word}</span>"))
-        .collect();
+    let keys: String = kinds.map(|(class, word)| format!("<span class=\"{class}\">{word}</span>")).collect();
     format!("<figcaption class=\"legend\">{subject}{keys}</figcaption>")
 }
 
@@ -250,14 +232,8 @@ pub(super) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> Str
     while at < range.to {
         let (x, start, end) = (range.x_position(at), at, at.saturating_add(step));
         let is_midnight = clock.format_with(at, "%H%M") == "0000";
-        let format = if step < 1440 * MINUTE_MS && !is_midnight {
-            "%H:%M"
-        } else {
-            "%-d %b"
-        };
-        let text = clock
-            .to_zoned(at)
-            .map_or_else(String::new, |at| at.strftime(format).to_string());
+        let format = if step < 1440 * MINUTE_MS && !is_midnight { "%H:%M" } else { "%-d %b" };
+        let text = clock.to_zoned(at).map_or_else(String::new, |at| at.strftime(format).to_string());
         at = end;
         // One at the right edge would be cut.
         if x > WIDTH - 40 {
@@ -353,25 +329,16 @@ pub(super) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String 
     let Some(half) = all.iter().map(|one| one.ms.div_ceil(2)).max() else {
         return String::new();
     };
-    let unit = [3_600_000, 60_000, 1000]
-        .into_iter()
-        .find(|unit| half >= *unit)
-        .unwrap_or(1);
+    let unit = [3_600_000, 60_000, 1000].into_iter().find(|unit| half >= *unit).unwrap_or(1);
     let top = round_up(half.div_ceil(unit)).saturating_mul(2 * unit);
     let slots = all.len().max(DURATION_SLOTS_MIN);
     // All lengths are in percent of the chart.
     let slot = 100.0 / slots as f64;
     let (mut bars, mut dates) = (String::new(), String::new());
     for (index, one) in all.iter().enumerate() {
-        let (middle, height) = (
-            (index as f64 + 0.5) * slot,
-            (one.ms as f64 * 100.0 / top as f64).max(3.0),
-        );
+        let (middle, height) = ((index as f64 + 0.5) * slot, (one.ms as f64 * 100.0 / top as f64).max(3.0));
         let cross = match one.class {
-            "no" => format!(
-                "<text x=\"{middle:.1}%\" y=\"{:.0}%\" dy=\"-3\">×</text>",
-                100.0 - height
-            ),
+            "no" => format!("<text x=\"{middle:.1}%\" y=\"{:.0}%\" dy=\"-3\">×</text>", 100.0 - height),
             _ => String::new(),
         };
         let _ = write!(
@@ -400,9 +367,7 @@ pub(super) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String 
         ("out", "missed"),
         ("skip-mark", "skipped"),
     ];
-    let drawn = kinds
-        .into_iter()
-        .filter(|(class, _)| all.iter().any(|one| one.class == *class));
+    let drawn = kinds.into_iter().filter(|(class, _)| all.iter().any(|one| one.class == *class));
     // The list of runs has the same in words.
     format!(
         "<figure aria-hidden=\"true\"><svg class=\"chart\">{}{bars}</svg><svg class=\"hours\">{dates}</svg>{}</figure>",
@@ -419,11 +384,7 @@ mod tests {
     const HOUR: i64 = 60 * MINUTE_MS;
 
     fn clock(now: i64) -> ViewerClock {
-        ViewerClock {
-            zone: TimeZone::UTC,
-            name: "UTC".to_owned(),
-            now,
-        }
+        ViewerClock { zone: TimeZone::UTC, name: "UTC".to_owned(), now }
     }
 
     #[test]
@@ -431,10 +392,7 @@ mod tests {
         let drawn = draw_history_strip(&[Mark::Failed, Mark::Finished, Mark::Finished].map(i32::from));
         assert!(drawn.contains("aria-label=\"2 finished, 1 failed\""), "{drawn}");
         assert!(drawn.contains("class=\"no\" d=\"M90 0h4v18h-4z\""), "{drawn}");
-        assert!(
-            drawn.contains("class=\"ok\" d=\"M78 3h4v12h-4zM84 3h4v12h-4z\""),
-            "{drawn}"
-        );
+        assert!(drawn.contains("class=\"ok\" d=\"M78 3h4v12h-4zM84 3h4v12h-4z\""), "{drawn}");
         assert!(draw_history_strip(&[]).contains("not yet"));
     }
 
@@ -448,10 +406,7 @@ mod tests {
         };
         let reply = v1::MinutesReply {
             past: vec![minute(10, 4, 0), minute(11, 0, 0), minute(14, 2, 1)],
-            ahead: vec![v1::ExpectedMinute {
-                begins_unix_ms: 20 * MINUTE_MS,
-                starts: 8,
-            }],
+            ahead: vec![v1::ExpectedMinute { begins_unix_ms: 20 * MINUTE_MS, starts: 8 }],
             ..v1::MinutesReply::default()
         };
         let range = Range { from: 0, to: HOUR };
@@ -459,10 +414,7 @@ mod tests {
         let words = "6 starts, 1 failed; 2 minutes without a leader; 8 starts expected";
         assert!(drawn.contains(words), "{drawn}");
         assert!(drawn.contains(">8</text>") && drawn.contains(">4</text>"), "{drawn}");
-        assert!(
-            drawn.contains("class=\"out\" d=\"M48 0h4v60h-4zM52 0h4v60h-4z\""),
-            "{drawn}"
-        );
+        assert!(drawn.contains("class=\"out\" d=\"M48 0h4v60h-4zM52 0h4v60h-4z\""), "{drawn}");
         assert!(drawn.contains("timeline?from=300000&amp;to=600000"), "{drawn}");
     }
 
@@ -492,10 +444,7 @@ mod tests {
             ..v1::TimelineTask::default()
         };
         let drawn = draw_timeline_row(&task, Range { from: 0, to: 4 * HOUR }, 2 * HOUR, "");
-        assert!(
-            drawn.contains("runs/42:2\" tabindex=\"-1\"><path class=\"no\" d=\"M250 4h125v18h-125z\""),
-            "{drawn}"
-        );
+        assert!(drawn.contains("runs/42:2\" tabindex=\"-1\"><path class=\"no\" d=\"M250 4h125v18h-125z\""), "{drawn}");
         assert!(drawn.contains("class=\"ok\" d=\"M0 8h3v10h-3z\""), "{drawn}");
         assert!(drawn.contains("class=\"ahead\" d=\"M750 8h250v10h-250z\""), "{drawn}");
         assert!(drawn.contains("class=\"now\" d=\"M500 0v26\""), "{drawn}");
@@ -503,17 +452,8 @@ mod tests {
 
     #[test]
     fn durations_have_a_round_scale_and_dates() {
-        let run = |due, ms| Occurrence {
-            class: "ok",
-            due,
-            ms,
-            link: String::new(),
-            title: String::new(),
-        };
-        let drawn = draw_durations(
-            &[run(0, 11_000), run(24 * HOUR, 22_000), run(48 * HOUR, 0)],
-            &clock(100 * HOUR),
-        );
+        let run = |due, ms| Occurrence { class: "ok", due, ms, link: String::new(), title: String::new() };
+        let drawn = draw_durations(&[run(0, 11_000), run(24 * HOUR, 22_000), run(48 * HOUR, 0)], &clock(100 * HOUR));
         for label in [">30 s<", ">15 s<", ">1 Jan 00:00<", ">3 Jan 00:00<"] {
             assert!(drawn.contains(label), "{label}: {drawn}");
         }
@@ -522,21 +462,10 @@ mod tests {
 
     #[test]
     fn extreme_ranges_are_drawn() {
-        for range in [
-            Range { from: 0, to: 0 },
-            Range {
-                from: i64::MIN,
-                to: i64::MIN,
-            },
-            Range {
-                from: 0,
-                to: 14 * 24 * HOUR,
-            },
-        ] {
-            let task = v1::TimelineTask {
-                ahead_unix_ms: vec![i64::MAX],
-                ..v1::TimelineTask::default()
-            };
+        for range in
+            [Range { from: 0, to: 0 }, Range { from: i64::MIN, to: i64::MIN }, Range { from: 0, to: 14 * 24 * HOUR }]
+        {
+            let task = v1::TimelineTask { ahead_unix_ms: vec![i64::MAX], ..v1::TimelineTask::default() };
             draw_timeline_row(&task, range, 0, "");
             draw_starts_chart(&v1::MinutesReply::default(), range, &clock(0), "");
         }

@@ -91,11 +91,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         omit_if_denied(calendars_table(visit).await)?,
         omit_if_denied(settings_table(visit).await)?,
         // The newest lines matter, and reading them needs a leader.
-        if visit.is_allowed(Call::Audit) {
-            omit_if_denied(audit_table(visit, clock).await)?
-        } else {
-            None
-        },
+        if visit.is_allowed(Call::Audit) { omit_if_denied(audit_table(visit, clock).await)? } else { None },
     ];
     let findings: Vec<_> = check.findings.into_iter().map(to_finding).collect();
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
@@ -103,10 +99,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         is_bad: findings.iter().any(|finding| !finding.kind.is_empty()) || !visit.is_confirmed || is_shut_down,
         headline: match (visit.is_confirmed, findings.len() as u64, is_shut_down) {
             (false, ..) => "The cluster was not checked, because no quorum answers.".to_owned(),
-            (_, _, true) => format!(
-                "The scheduler is shut down, and starts nothing. {}",
-                status.shutdown_message
-            ),
+            (_, _, true) => format!("The scheduler is shut down, and starts nothing. {}", status.shutdown_message),
             (_, 0, _) => "All is well.".to_owned(),
             (_, findings, _) => format!("{}.", format_count(findings, "finding")),
         },
@@ -134,11 +127,7 @@ async fn run_quick_check(visit: &PageRequest) -> Result<v1::CheckReply, Problem>
     if !visit.is_confirmed {
         return Ok(v1::CheckReply::default());
     }
-    Ok(visit
-        .grpc_client()
-        .check(v1::CheckRequest { quick: true })
-        .await?
-        .into_inner())
+    Ok(visit.grpc_client().check(v1::CheckRequest { quick: true }).await?.into_inner())
 }
 
 fn to_finding(finding: v1::Finding) -> HealthCheckFinding {
@@ -161,16 +150,8 @@ fn nodes_table(status: &v1::StatusReply) -> Table {
             NodeRole::Learner => state_badge("LEARNER", "off"),
             NodeRole::Candidate | NodeRole::Unspecified => state_badge("CANDIDATE", "failed"),
         };
-        let reach = if node.reachable {
-            String::new()
-        } else {
-            state_badge("NO ANSWER", "failed")
-        };
-        let disk = if node.disk_low {
-            state_badge("DISK FULL", "failed")
-        } else {
-            String::new()
-        };
+        let reach = if node.reachable { String::new() } else { state_badge("NO ANSWER", "failed") };
+        let disk = if node.disk_low { state_badge("DISK FULL", "failed") } else { String::new() };
         [
             format!("<b>{}</b> <small>{}</small>", escape(&node.name), node.id),
             format!("{role} {reach} {disk}"),
@@ -184,64 +165,31 @@ fn nodes_table(status: &v1::StatusReply) -> Table {
         ]
     });
     let columns = ["Node", "Role", "Address", "Entries behind", "Clock", "Time zones"];
-    let note = format!(
-        "node {} shows this page, version {}",
-        status.node,
-        escape(&status.version)
-    );
+    let note = format!("node {} shows this page, version {}", status.node, escape(&status.version));
     Table::new(("nodes", "Nodes"), columns, rows, "").with_note(note)
 }
 
 async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let request = v1::ListGroupsRequest {
-        limit: ROWS_MAX,
-        ..v1::ListGroupsRequest::default()
-    };
+    let request = v1::ListGroupsRequest { limit: ROWS_MAX, ..v1::ListGroupsRequest::default() };
     let groups = visit.read_local(request).await?.groups;
     let rows = groups.iter().map(|group| {
-        [
-            escape(&group.name),
-            escape(&group.namespace),
-            format_number(group.taken),
-            format_number(group.blocked),
-        ]
+        [escape(&group.name), escape(&group.namespace), format_number(group.taken), format_number(group.blocked)]
     });
     let columns = ["Group", "Namespace", "Runs that use it", "Runs that wait for it"];
-    Ok(Table::new(
-        ("groups", "Groups"),
-        columns,
-        rows,
-        "No group's capacity is in use.",
-    ))
+    Ok(Table::new(("groups", "Groups"), columns, rows, "No group's capacity is in use."))
 }
 
 async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let request = v1::ShowSpoolRequest {
-        limit: ROWS_MAX,
-        ..v1::ShowSpoolRequest::default()
-    };
+    let request = v1::ShowSpoolRequest { limit: ROWS_MAX, ..v1::ShowSpoolRequest::default() };
     let reply = visit.read_local(request).await?;
     let clock = &visit.clock;
     let rows = reply.ops.iter().map(|op| {
         let name = op.task_name.clone().unwrap_or_else(|| format!("task {}", op.task));
-        [
-            escape(&op.kind),
-            escape(&name),
-            clock.exact_html(op.accepted_at_unix_ms),
-            escape(&op.principal),
-        ]
+        [escape(&op.kind), escape(&name), clock.exact_html(op.accepted_at_unix_ms), escape(&op.principal)]
     });
     let columns = ["Operation", "Task", "Accepted", "By"];
-    let clear = button(
-        visit.is_allowed(Call::ClearSpool) && !reply.ops.is_empty(),
-        "clear-spool",
-        "",
-        "Clear…",
-    );
-    Ok(Table {
-        actions: clear,
-        ..Table::new(("spool", "Spool"), columns, rows, "No operation waits.")
-    })
+    let clear = button(visit.is_allowed(Call::ClearSpool) && !reply.ops.is_empty(), "clear-spool", "", "Clear…");
+    Ok(Table { actions: clear, ..Table::new(("spool", "Spool"), columns, rows, "No operation waits.") })
 }
 
 async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
@@ -263,11 +211,7 @@ async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
                 if source.failures == 0 {
                     return read;
                 }
-                format!(
-                    "{read}; {} {}",
-                    state_badge("FAILING", "failed"),
-                    escape(&source.problem)
-                )
+                format!("{read}; {} {}", state_badge("FAILING", "failed"), escape(&source.problem))
             }),
         ]
     });
@@ -280,11 +224,7 @@ async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
     let settings = visit.read_local(v1::GetConfigRequest {}).await?.settings;
     let rows = settings.iter().map(|setting| {
         let value = escape(&setting.value);
-        [
-            escape(&setting.key),
-            if setting.set { format!("<b>{value}</b>") } else { value },
-            escape(&setting.built_in),
-        ]
+        [escape(&setting.key), if setting.set { format!("<b>{value}</b>") } else { value }, escape(&setting.built_in)]
     });
     let note = "change them with <code>schedcli config set</code>".to_owned();
     Ok(Table::new(("settings", "Settings"), ["Setting", "Value", "Built in"], rows, "").with_note(note))
@@ -303,23 +243,13 @@ async fn audit_table(visit: &PageRequest, clock: &ViewerClock) -> Result<Table, 
             clock.exact_html(line.at_unix_ms),
             escape(&line.name),
             escape(&line.address),
-            if line.refused > 0 {
-                format!("{call} {}", state_badge("REFUSED", "failed"))
-            } else {
-                call
-            },
+            if line.refused > 0 { format!("{call} {}", state_badge("REFUSED", "failed")) } else { call },
             escape(&format_objects(&line.objects)),
         ]
     });
     let columns = ["Time", "Who", "From", "Call", "What"];
     let note = "the first lines of the last 24 h; <code>schedcli audit</code> has all".to_owned();
-    Ok(Table::new(
-        ("audit", "Audit"),
-        columns,
-        rows,
-        "Nothing was changed in the last 24 h.",
-    )
-    .with_note(note))
+    Ok(Table::new(("audit", "Audit"), columns, rows, "Nothing was changed in the last 24 h.").with_note(note))
 }
 
 /// Returns the first objects, and how many more there are.

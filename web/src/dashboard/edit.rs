@@ -114,10 +114,7 @@ type StoredTask = Option<v1::Task>;
 async fn fetch_stored_task(visit: &PageRequest) -> Result<StoredTask, Problem> {
     visit.access.check_call(Call::Submit, None)?;
     let path = visit.parts.uri.path();
-    let Some(task) = path
-        .strip_prefix("/ui/tasks/")
-        .and_then(|path| path.strip_suffix("/edit"))
-    else {
+    let Some(task) = path.strip_prefix("/ui/tasks/").and_then(|path| path.strip_suffix("/edit")) else {
         return Ok(None);
     };
     Ok(fetch_task(visit, &super::decode_path_segment(task)).await?.task)
@@ -125,21 +122,10 @@ async fn fetch_stored_task(visit: &PageRequest) -> Result<StoredTask, Problem> {
 
 /// Returns the document with which a new task begins.
 fn new_document(visit: &PageRequest) -> Result<Document, Problem> {
-    let namespace = visit
-        .access
-        .rights
-        .namespaces
-        .names()
-        .and_then(|names| names.iter().next());
-    let form = Fields::default()
-        .with("schedule", schedule_words::EXAMPLES[0])
-        .with("zone", &visit.clock.name);
+    let namespace = visit.access.rights.namespaces.names().and_then(|names| names.iter().next());
+    let form = Fields::default().with("schedule", schedule_words::EXAMPLES[0]).with("zone", &visit.clock.name);
     let mut document = Document::default();
-    task_form::write(
-        &mut document,
-        &form.with("namespace", namespace.map_or("", String::as_str)),
-        "",
-    )?;
+    task_form::write(&mut document, &form.with("namespace", namespace.map_or("", String::as_str)), "")?;
     Ok(document)
 }
 
@@ -185,9 +171,7 @@ async fn process_task_form(visit: &PageRequest, body: Body) -> Result<Response, 
             "save" => {
                 check_required_fields(&draft, &document)?;
                 let task = read_task(visit, document).await?;
-                save_task(visit, &key, &draft.stored, task, draft.generation)
-                    .await
-                    .map(Some)
+                save_task(visit, &key, &draft.stored, task, draft.generation).await.map(Some)
             }
             _ => {
                 check_required_fields(&draft, &document)?;
@@ -198,21 +182,13 @@ async fn process_task_form(visit: &PageRequest, body: Body) -> Result<Response, 
     Ok(match carry_out.await {
         Ok(Some(saved)) => {
             let message = format!("{} {}", saved.message, saved.warnings.join(" "));
-            visit.redirect(
-                &format!("{}tasks/{}", visit.up, saved.id),
-                saved.warnings.is_empty(),
-                &message,
-            )
+            visit.redirect(&format!("{}tasks/{}", visit.up, saved.id), saved.warnings.is_empty(), &message)
         }
         outcome => {
             let problem = outcome.err();
             // A change whose outcome is unknown is repeated under its key. After a refusal, the corrected task is another request.
             let is_refused = problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
-            let key = if is_refused {
-                CsrfToken::new(&visit.parts.headers)
-            } else {
-                key
-            };
+            let key = if is_refused { CsrfToken::new(&visit.parts.headers) } else { key };
             visit.respond_with(&render(visit, &draft, problem).await?, &key, form.get("back"))
         }
     })
@@ -224,16 +200,10 @@ fn check_required_fields(draft: &Draft, document: &Document) -> Result<(), Rejec
         return Ok(());
     }
     if draft.stored.is_none() && !document.has(name::NAME) {
-        return Err(Rejection::invalid(
-            name::NAME,
-            "is missing; expected for example nightly-backup",
-        ));
+        return Err(Rejection::invalid(name::NAME, "is missing; expected for example nightly-backup"));
     }
     if lacks_action(document) {
-        return Err(Rejection::invalid(
-            name::ACTION_COMMAND,
-            "is missing; expected a line as for a shell",
-        ));
+        return Err(Rejection::invalid(name::ACTION_COMMAND, "is missing; expected a line as for a shell"));
     }
     Ok(())
 }
@@ -254,15 +224,10 @@ async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) ->
         Some(form) => build_groups(visit, form, has_command, draft.stored.is_none()).await,
         None => Vec::new(),
     };
-    let status = problem
-        .as_ref()
-        .map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
+    let status = problem.as_ref().map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
     let failure = problem.map(|problem| problem.failure).unwrap_or_default();
     let mut params = draft.form.as_ref().map(param_rows::build_inputs).unwrap_or_default();
-    let wrong_param = draft
-        .form
-        .as_ref()
-        .and_then(|form| param_rows::field_at(form, &failure.field));
+    let wrong_param = draft.form.as_ref().and_then(|form| param_rows::field_at(form, &failure.field));
     let wrong = match failure.kind() {
         FailureKind::NameTaken => Some("name"),
         _ => task_form::field_at(&failure.field).or(wrong_param.as_deref()),
@@ -284,9 +249,7 @@ async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) ->
         ),
         None => ("New task".to_owned(), format!("{up}tasks/new"), format!("{up}tasks")),
     };
-    let preview = async { build_preview(visit, document?).await }
-        .await
-        .map_err(|problem| problem.failure.message);
+    let preview = async { build_preview(visit, document?).await }.await.map_err(|problem| problem.failure.message);
     let page = Page {
         heading,
         action: Fields::default().with("tz", &visit.clock.name).to_url(&action),
@@ -298,10 +261,7 @@ async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) ->
         preview,
         zone: &visit.clock.name,
     };
-    Ok(PageContent {
-        status,
-        ..PageContent::new(&page.heading, &page)?
-    })
+    Ok(PageContent { status, ..PageContent::new(&page.heading, &page)? })
 }
 
 async fn build_groups(
@@ -318,35 +278,21 @@ async fn build_groups(
         ..Input::default()
     };
     // The form works without suggestions.
-    let workers = fetch_workers(visit, SUGGESTED_LABELS_MAX, "")
-        .await
-        .unwrap_or_default()
-        .workers;
-    let labels: BTreeSet<String> = workers
-        .iter()
-        .flat_map(|worker| &worker.labels)
-        .map(|(key, value)| format!("{key}={value}"))
-        .collect();
+    let workers = fetch_workers(visit, SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
+    let labels: BTreeSet<String> =
+        workers.iter().flat_map(|worker| &worker.labels).map(|(key, value)| format!("{key}={value}")).collect();
     let mut what = vec![input("name", "Name", "")];
     what.extend(is_new.then(|| input("namespace", "Namespace", "").with_placeholder("default")));
     what.push(match has_command {
-        true => input(
-            "command",
-            "Command",
-            "As in a shell: pipes, variables and several lines work.",
-        )
-        .with_kind(InputKind::Lines),
+        true => input("command", "Command", "As in a shell: pipes, variables and several lines work.")
+            .with_kind(InputKind::Lines),
         false => {
             input("command", "Command", "Change this kind of action in the YAML tab.").with_kind(InputKind::Absent)
         }
     });
     what.push(
-        input(
-            "description",
-            "Description",
-            "What it is for, and what to do when it fails. Addresses become links.",
-        )
-        .with_kind(InputKind::Lines),
+        input("description", "Description", "What it is for, and what to do when it fails. Addresses become links.")
+            .with_kind(InputKind::Lines),
     );
     let schedule = "Such as “every weekday at 8:30”, “every 15 minutes”, “on request”, or cron.";
     let when = vec![
@@ -355,11 +301,7 @@ async fn build_groups(
             .with_choices(schedule_words::EXAMPLES),
         input("zone", "Time zone", "").with_choices(BTreeSet::from([visit.clock.name.as_str(), "UTC"])),
     ];
-    let channels = visit
-        .read_local(v1::ListChannelsRequest {})
-        .await
-        .unwrap_or_default()
-        .channels;
+    let channels = visit.read_local(v1::ListChannelsRequest {}).await.unwrap_or_default().channels;
     let how = vec![
         input("worker", "Worker", "Labels that it must have, such as host=web1.")
             .with_placeholder("Any")
@@ -399,11 +341,7 @@ async fn save_task(
         };
         let reply = visit.grpc_client().submit(request).await?.into_inner();
         let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
-        return Ok(SavedTask {
-            id: reply.id,
-            message: format!("{name} was created."),
-            warnings: reply.warnings,
-        });
+        return Ok(SavedTask { id: reply.id, message: format!("{name} was created."), warnings: reply.warnings });
     };
     let request = v1::ApplyRequest {
         request: key.step_request_key("update"),
@@ -420,11 +358,7 @@ async fn save_task(
         _ if reply.changed.is_empty() => "Saved.".to_owned(),
         _ => format!("Changed: {}.", reply.changed.join(", ")),
     };
-    Ok(SavedTask {
-        id: reply.task.unwrap_or_default().id,
-        message,
-        warnings: reply.warnings,
-    })
+    Ok(SavedTask { id: reply.task.unwrap_or_default().id, message, warnings: reply.warnings })
 }
 
 async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
@@ -437,44 +371,25 @@ async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Pr
     let (node, clock) = (&visit.ui.node, &visit.clock);
     let meaning = describe_schedule_of(visit, &spec);
     let caller = (visit.access.principal, InProcessTransport::new(node, &visit.parts));
-    let explained = explain_schedule(
-        &**node,
-        caller,
-        spec,
-        Timestamp::from_millis(clock.now),
-        PREVIEW_STARTS_MAX,
-    )
-    .await?;
+    let explained =
+        explain_schedule(&**node, caller, spec, Timestamp::from_millis(clock.now), PREVIEW_STARTS_MAX).await?;
     let times: Vec<i64> = explained.times.iter().map(|at| at.0.as_millis()).collect();
     // One in spring and one in autumn.
     let changes = explained.clock_changes.into_iter().take(2).map(|change| change.text);
     Ok(Preview {
         meaning,
-        starts: times
-            .iter()
-            .map(|at| (clock.start_html(*at), clock.relative_html(*at)))
-            .collect(),
-        notes: describe_crowded_minute(visit, &times)
-            .await
-            .into_iter()
-            .chain(changes)
-            .collect(),
+        starts: times.iter().map(|at| (clock.start_html(*at), clock.relative_html(*at))).collect(),
+        notes: describe_crowded_minute(visit, &times).await.into_iter().chain(changes).collect(),
     })
 }
 
 /// Says if many tasks start together with the first of these times, within a day, and if the caller may know.
 async fn describe_crowded_minute(visit: &PageRequest, times: &[i64]) -> Option<String> {
-    let at = times
-        .first()
-        .filter(|at| **at < visit.clock.now + DAY_MS && visit.is_allowed(Call::Minutes))?;
+    let at = times.first().filter(|at| **at < visit.clock.now + DAY_MS && visit.is_allowed(Call::Minutes))?;
     let from = at - at.rem_euclid(MINUTE_MS);
     let reply = fetch_minutes(visit, from, from + MINUTE_MS).await.ok()?;
     let starts: u64 = reply.ahead.iter().map(|minute| minute.starts).sum();
     let estimated = if reply.estimated { " (estimated)" } else { "" };
-    (starts >= CROWDED_STARTS_MIN).then(|| {
-        format!(
-            "The minute of the first start has {} already{estimated}.",
-            format_count(starts, "start")
-        )
-    })
+    (starts >= CROWDED_STARTS_MIN)
+        .then(|| format!("The minute of the first start has {} already{estimated}.", format_count(starts, "start")))
 }

@@ -17,10 +17,7 @@ pub(super) async fn redirect_to_search_result(visit: PageRequest) -> Response {
     if let Some(task) = fetch_task(&visit, text).await.ok().and_then(|reply| reply.task) {
         return redirect(&format!("tasks/{}", task.id));
     }
-    let request = v1::ListQueuesRequest {
-        limit: PAGE_ITEMS_MAX,
-        ..Default::default()
-    };
+    let request = v1::ListQueuesRequest { limit: PAGE_ITEMS_MAX, ..Default::default() };
     let queues = visit.read_local(request).await.unwrap_or_default().queues;
     redirect(&match queues.iter().any(|queue| queue.name == text) {
         true => Fields::default().with("queue", text).to_url("runs"),

@@ -27,8 +27,7 @@ impl ViewerClock {
     }
 
     pub(super) fn format_with(&self, unix_ms: i64, format: &str) -> String {
-        self.to_zoned(unix_ms)
-            .map_or_else(|| "?".to_owned(), |at| at.strftime(format).to_string())
+        self.to_zoned(unix_ms).map_or_else(|| "?".to_owned(), |at| at.strftime(format).to_string())
     }
 
     /// Returns a time in few characters: the date only if it is not today's.
@@ -71,26 +70,15 @@ impl ViewerClock {
 
     /// Returns a future start as HTML, with its weekday, and with its seconds unless they are 0.
     pub(super) fn start_html(&self, unix_ms: i64) -> String {
-        let seconds = if unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS {
-            ""
-        } else {
-            ":%S"
-        };
-        self.time_element(
-            unix_ms,
-            &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")),
-        )
+        let seconds = if unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS { "" } else { ":%S" };
+        self.time_element(unix_ms, &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")))
     }
 
     /// Returns as HTML how far a time is from now.
     pub(super) fn relative_html(&self, unix_ms: i64) -> String {
         let ms = unix_ms.abs_diff(self.now).max(SECOND_MS);
         let away = format_duration(ms - ms % if ms < MINUTE_MS { SECOND_MS } else { MINUTE_MS });
-        let text = if unix_ms >= self.now {
-            format!("in {away}")
-        } else {
-            format!("{away} ago")
-        };
+        let text = if unix_ms >= self.now { format!("in {away}") } else { format!("{away} ago") };
         self.time_element(unix_ms, &text)
     }
 
@@ -222,10 +210,7 @@ mod tests {
         assert_eq!(clock("2028-01-01T12:00:00Z").format_short(at), "2027-03-01 03:30");
         let ahead = clock("2027-03-01T02:18:00Z").relative_html(at);
         let title = "Mon 1 Mar 2027, 03:30:00 +01:00";
-        assert_eq!(
-            ahead,
-            format!("<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>")
-        );
+        assert_eq!(ahead, format!("<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>"));
         assert_eq!(clock("2027-03-01T02:18:00Z").format_short(i64::MAX), "?");
         let text = "due at 2027-03-01T02:30:00.000Z, not 2027-07-01T02:30:05Z; 20270301T023000Z, 日Z";
         assert_eq!(
@@ -244,9 +229,6 @@ mod tests {
 
     #[test]
     fn link_escapes_target_and_text() {
-        assert_eq!(
-            link("x?a=1&b=\"", "<b>'"),
-            "<a href=\"x?a=1&amp;b=&quot;\">&lt;b&gt;&#39;</a>"
-        );
+        assert_eq!(link("x?a=1&b=\"", "<b>'"), "<a href=\"x?a=1&amp;b=&quot;\">&lt;b&gt;&#39;</a>");
     }
 }

@@ -27,20 +27,13 @@ pub(super) fn task_ref_by_id(id: u64) -> Option<v1::TaskRef> {
 
 /// Returns the name of a run's task.
 pub(super) fn task_name_of_run(run: &v1::Run) -> String {
-    display_name(
-        run.task_name.as_deref(),
-        run.job_title.as_deref(),
-        TaskId(run.id.unwrap_or_default().task),
-    )
+    display_name(run.task_name.as_deref(), run.job_title.as_deref(), TaskId(run.id.unwrap_or_default().task))
 }
 
 /// Returns the namespace of a task, unless it is the default one.
 pub(super) fn non_default_namespace(task: &v1::Task) -> String {
     let namespace = task.spec.as_ref().map(|spec| spec.namespace.as_str());
-    namespace
-        .filter(|name| *name != "default")
-        .unwrap_or_default()
-        .to_owned()
+    namespace.filter(|name| *name != "default").unwrap_or_default().to_owned()
 }
 
 /// Returns the name of a task.
@@ -117,12 +110,8 @@ pub(super) fn describe_schedule_of(visit: &PageRequest, spec: &TaskSpec) -> Stri
         schedule => {
             let text = schedule.to_string();
             let (key, zones) = (spec.name.as_deref().unwrap_or(&text), &*visit.ui.node.time_zones());
-            let words = catch_panic(|| explain(schedule, key, zones).ok())
-                .flatten()
-                .unwrap_or(text);
-            visit
-                .clock
-                .localize_instants(words.trim_end_matches(&format!(", {}", visit.clock.name)))
+            let words = catch_panic(|| explain(schedule, key, zones).ok()).flatten().unwrap_or(text);
+            visit.clock.localize_instants(words.trim_end_matches(&format!(", {}", visit.clock.name)))
         }
     }
 }
@@ -138,11 +127,7 @@ pub(super) fn describe_reason(reason: &str) -> String {
 /// Returns the last line of a run's output, unless the reason has it.
 pub(super) fn last_line_beside_reason(run: &v1::Run) -> String {
     let line = strip_escape_sequences(&run.last_line);
-    if run.reason.contains(&line) {
-        String::new()
-    } else {
-        line
-    }
+    if run.reason.contains(&line) { String::new() } else { line }
 }
 
 /// A task in a table.
@@ -167,9 +152,7 @@ impl TaskRow {
         let relative = |at: Option<i64>| at.map(|at| visit.clock.relative_html(at)).unwrap_or_default();
         let labels = task.spec.iter().flat_map(|spec| &spec.labels).map(|(key, value)| {
             let label = format!("{key}={value}");
-            let others = Fields::default()
-                .with("q", &label)
-                .to_url(&format!("{}tasks", visit.up));
+            let others = Fields::default().with("q", &label).to_url(&format!("{}tasks", visit.up));
             (label, others)
         });
         Self {
@@ -177,9 +160,7 @@ impl TaskRow {
             name: task_name(task),
             namespace: non_default_namespace(task),
             strip: draw_history_strip(&task.recent),
-            schedule: decode_task_spec(task)
-                .map(|spec| describe_schedule_of(visit, &spec))
-                .unwrap_or_default(),
+            schedule: decode_task_spec(task).map(|spec| describe_schedule_of(visit, &spec)).unwrap_or_default(),
             next: relative(next_start(task)),
             last: relative(last_end(task)),
             labels: labels.collect(),
@@ -261,11 +242,7 @@ impl RunRow {
             late: format_lateness(run),
             ran: run_duration_ms(visit, run).map(format_duration).unwrap_or_default(),
             worker: run.worker.clone(),
-            reason: if state == RunState::Finished {
-                String::new()
-            } else {
-                describe_reason(&run.reason)
-            },
+            reason: if state == RunState::Finished { String::new() } else { describe_reason(&run.reason) },
             line: last_line_beside_reason(run),
             has_action: !action.is_empty() && visit.is_allowed(Call::Retry),
             action: format!("{action} {text}"),

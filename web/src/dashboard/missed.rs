@@ -20,30 +20,15 @@ pub(super) struct MissedStarts {
 
 /// Returns the starts that fell into pauses in the last day and were not made up for: first from the ledgers, then from ongoing pauses.
 pub(super) async fn find_missed_starts(visit: &PageRequest) -> Result<Vec<MissedStarts>, Problem> {
-    let (listed, paused) = tokio::try_join!(
-        fetch_tasks(visit, TaskOrder::Missed),
-        fetch_tasks(visit, TaskOrder::Paused)
-    )?;
+    let (listed, paused) =
+        tokio::try_join!(fetch_tasks(visit, TaskOrder::Missed), fetch_tasks(visit, TaskOrder::Paused))?;
     let since = visit.clock.now - DAY_MS;
-    let listed = listed
-        .into_iter()
-        .filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
+    let listed = listed.into_iter().filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
     let listed = join_all(listed.map(|task| newest_missed_in_ledger(visit, task))).await;
-    let mut missed: Vec<MissedStarts> = listed
-        .into_iter()
-        .filter_map(Result::transpose)
-        .collect::<Result<_, _>>()?;
+    let mut missed: Vec<MissedStarts> = listed.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
     let in_pause = |task: v1::Task| {
-        let starts = task
-            .pause
-            .clone()?
-            .missed
-            .filter(|starts| starts.last_unix_ms > since)?;
-        Some(MissedStarts {
-            task,
-            starts,
-            is_paused: true,
-        })
+        let starts = task.pause.clone()?.missed.filter(|starts| starts.last_unix_ms > since)?;
+        Some(MissedStarts { task, starts, is_paused: true })
     };
     missed.extend(paused.into_iter().filter_map(in_pause));
     let made_up = join_all(missed.iter().map(|missed| is_backfilled(visit, missed))).await;
@@ -53,31 +38,23 @@ pub(super) async fn find_missed_starts(visit: &PageRequest) -> Result<Vec<Missed
 }
 
 async fn fetch_tasks(visit: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
-    let request = v1::ListTasksRequest {
-        order: order.into(),
-        limit: TASKS_MAX,
-        ..v1::ListTasksRequest::default()
-    };
+    let request = v1::ListTasksRequest { order: order.into(), limit: TASKS_MAX, ..v1::ListTasksRequest::default() };
     Ok(visit.read_local(request).await?.tasks)
 }
 
 /// Returns the newest line about missed starts in the ledger of a task, if a pause is their reason.
 async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
-    let request = v1::GetTaskRequest {
-        task: task_ref_by_id(task.id),
-    };
+    let request = v1::GetTaskRequest { task: task_ref_by_id(task.id) };
     let ledger = visit.read_local(request).await?.ledger;
     let line = ledger.into_iter().find_map(|line| match line.fact {
         Some(Fact::Missed(line)) => Some(line),
         _ => None,
     });
-    Ok(line
-        .filter(|starts| starts.reason.starts_with("paused"))
-        .map(|starts| MissedStarts {
-            task,
-            starts,
-            is_paused: false,
-        }))
+    Ok(line.filter(|starts| starts.reason.starts_with("paused")).map(|starts| MissedStarts {
+        task,
+        starts,
+        is_paused: false,
+    }))
 }
 
 /// Whether the last of the missed starts has finished by now, or has an unfinished run. A backfill would leave it out then.
@@ -96,10 +73,8 @@ async fn is_backfilled(visit: &PageRequest, missed: &MissedStarts) -> Result<boo
         return Ok(true);
     }
     // The outcome outlives the run.
-    let request = v1::ListOutcomesRequest {
-        task: task_ref_by_id(missed.task.id),
-        before_unix_ms: Some(last.saturating_add(1)),
-    };
+    let request =
+        v1::ListOutcomesRequest { task: task_ref_by_id(missed.task.id), before_unix_ms: Some(last.saturating_add(1)) };
     let newest = visit.read_local(request).await?.spans.pop();
     Ok(newest.is_some_and(|span| span.last_unix_ms == last && span.outcome() == v1::Mark::Finished))
 }

@@ -75,11 +75,7 @@ struct DashboardState {
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let (renders, (sender, changes)) = (Arc::new(PageCache::default()), watch::channel(0));
     tokio::spawn(live::count_changes(node.clone(), renders.clone(), sender));
-    let ui = DashboardState {
-        node: node.clone(),
-        renders,
-        changes,
-    };
+    let ui = DashboardState { node: node.clone(), renders, changes };
     Router::new()
         .route("/", get(redirect_to_dashboard))
         .route("/ui", get(|| async { redirect("ui/now") }))
@@ -92,10 +88,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/ui/icon.svg", get(assets::get))
         .route("/ui/events", get(live::stream_events))
         .route("/ui/find", get(find::redirect_to_search_result))
-        .route(
-            "/ui/act",
-            get(|| async { redirect("now") }).post(actions::handle_action),
-        )
+        .route("/ui/act", get(|| async { redirect("now") }).post(actions::handle_action))
         .route("/ui/channels", get(show_page).post(channels::change))
         .route("/ui/zone", post(actions::set_time_zone))
         .route("/ui/runs/{run}/output", get(output::serve_run_output))
@@ -180,17 +173,11 @@ fn error_page_response(visit: &PageRequest, problem: &Problem) -> Response {
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => "Not possible now",
         _ => "This did not work",
     };
-    let page = ErrorPage {
-        heading,
-        text: &problem.failure.message,
-        back: format!("{}now", visit.up),
-    };
+    let page = ErrorPage { heading, text: &problem.failure.message, back: format!("{}now", visit.up) };
     match PageContent::new(heading, &page) {
-        Ok(content) => visit.respond(&PageContent {
-            status: problem.status,
-            retry_after_s: problem.retry_after_s(),
-            ..content
-        }),
+        Ok(content) => {
+            visit.respond(&PageContent { status: problem.status, retry_after_s: problem.retry_after_s(), ..content })
+        }
         Err(problem) => problem.into_response(),
     }
 }
@@ -235,12 +222,7 @@ mod tests {
 
     #[test]
     fn parts_of_paths_are_decoded() {
-        for (part, text) in [
-            ("42:1", "42:1"),
-            ("a%2Fb+c%20d", "a/b+c d"),
-            ("a%26b%3Dc", "a&b=c"),
-            ("", ""),
-        ] {
+        for (part, text) in [("42:1", "42:1"), ("a%2Fb+c%20d", "a/b+c d"), ("a%26b%3Dc", "a&b=c"), ("", "")] {
             assert_eq!(decode_path_segment(part), text);
         }
     }

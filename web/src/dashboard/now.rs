@@ -90,26 +90,14 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         visit.read_local(v1::ListChannelsRequest {}),
         draw_day_charts(visit)
     )?;
-    let of_kind = |kind: ProblemKind| {
-        status
-            .problems
-            .iter()
-            .filter(move |problem| problem.kind == kind.as_str())
-    };
-    let rows_max = if visit.query.get("all").is_empty() {
-        ROWS_MAX
-    } else {
-        usize::MAX
-    };
+    let of_kind = |kind: ProblemKind| status.problems.iter().filter(move |problem| problem.kind == kind.as_str());
+    let rows_max = if visit.query.get("all").is_empty() { ROWS_MAX } else { usize::MAX };
     let sections = SECTIONS.into_iter().map(|(kind, heading, link)| Section {
         id: kind.as_str(),
         heading,
         link,
         count: of_kind(kind).count(),
-        rows: of_kind(kind)
-            .take(rows_max)
-            .map(|problem| Row::new(visit, problem))
-            .collect(),
+        rows: of_kind(kind).take(rows_max).map(|problem| Row::new(visit, problem)).collect(),
     });
     let sections = sections.chain([Section {
         id: "paused",
@@ -127,9 +115,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
             count => format!("{}.", format_count(count, "open problem")),
         },
         health: format_health(&status),
-        findings: of_kind(ProblemKind::Cluster)
-            .map(|problem| describe(visit, problem))
-            .collect(),
+        findings: of_kind(ProblemKind::Cluster).map(|problem| describe(visit, problem)).collect(),
         sections: sections.filter(|section| section.count > 0).collect(),
         activity: format_activity(&status),
         lacks_channel: visit.is_allowed(Call::SetChannel)
@@ -151,14 +137,7 @@ fn describe(visit: &PageRequest, problem: &v1::Problem) -> String {
 }
 
 impl Row {
-    fn for_pause(
-        visit: &PageRequest,
-        MissedStarts {
-            task,
-            starts,
-            is_paused,
-        }: &MissedStarts,
-    ) -> Self {
+    fn for_pause(visit: &PageRequest, MissedStarts { task, starts, is_paused }: &MissedStarts) -> Self {
         let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
         let (call, action, text) = match is_paused {
             true => (Call::Resume, format!("resume {id}"), "Resume"),
@@ -185,16 +164,12 @@ impl Row {
     fn new(visit: &PageRequest, problem: &v1::Problem) -> Self {
         let run = problem.run.map(format_run_id);
         let is_waiting = problem.kind == ProblemKind::Waiting.as_str();
-        let mut actions = Vec::from_iter(
-            run.as_ref()
-                .map(|run| run_link(visit, run, if is_waiting { "Details" } else { "Output" })),
-        );
+        let mut actions =
+            Vec::from_iter(run.as_ref().map(|run| run_link(visit, run, if is_waiting { "Details" } else { "Output" })));
         let mut add_button = |applies: bool, call: Call, action: String, text: &str| {
             let (action, key) = (escape(&action), if call == Call::Retry { "r" } else { "" });
             if applies && visit.is_allowed(call) {
-                actions.push(format!(
-                    "<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>"
-                ));
+                actions.push(format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>"));
             }
         };
         if let Some(run) = &run {
@@ -204,34 +179,18 @@ impl Row {
         if let (Some(task), Some(first), Some(last)) =
             (problem.task, problem.first_missed_unix_ms, problem.last_missed_unix_ms)
         {
-            add_button(
-                true,
-                Call::Backfill,
-                format!("backfill {task} {first} {last}"),
-                "Catch up",
-            );
+            add_button(true, Call::Backfill, format!("backfill {task} {first} {last}"), "Catch up");
         }
-        let item = form_urlencoded::Serializer::new(String::new())
-            .append_pair(&problem.namespace, &problem.id)
-            .finish();
-        add_button(
-            problem.can_dismiss,
-            Call::DismissProblem,
-            format!("dismiss {item}"),
-            "Dismiss",
-        );
+        let item =
+            form_urlencoded::Serializer::new(String::new()).append_pair(&problem.namespace, &problem.id).finish();
+        add_button(problem.can_dismiss, Call::DismissProblem, format!("dismiss {item}"), "Dismiss");
         let own_task = problem.task.filter(|_| problem.kind != ProblemKind::Queue.as_str());
         Self {
             id: run.unwrap_or(item),
             name: problem.name.clone(),
-            namespace: Some(problem.namespace.clone())
-                .filter(|name| name != DEFAULT_NAMESPACE)
-                .unwrap_or_default(),
+            namespace: Some(problem.namespace.clone()).filter(|name| name != DEFAULT_NAMESPACE).unwrap_or_default(),
             link: own_task.map(|task| format!("tasks/{task}")).unwrap_or_default(),
-            since: problem
-                .since_unix_ms
-                .map(|since| visit.clock.short_html(since))
-                .unwrap_or_default(),
+            since: problem.since_unix_ms.map(|since| visit.clock.short_html(since)).unwrap_or_default(),
             text: describe(visit, problem),
             last_line: shortened_to(problem.output.lines().last().unwrap_or_default(), 200),
             can_retry: problem.can_retry && visit.is_allowed(Call::Retry),
@@ -257,19 +216,12 @@ pub(super) async fn fetch_status(visit: &PageRequest) -> Result<v1::StatusReply,
 
 fn format_health(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
-    let mut parts = vec![format!(
-        "{reachable} of {}",
-        format_count(status.nodes.len() as u64, "node")
-    )];
+    let mut parts = vec![format!("{reachable} of {}", format_count(status.nodes.len() as u64, "node"))];
     if status.slots > 0 {
         let free = u64::from(status.slots).saturating_sub(status.running);
         parts.push(format_count(status.workers.into(), "worker"));
         if !status.counts_hidden {
-            parts.push(format!(
-                "{} of {} slots free",
-                format_number(free),
-                format_number(status.slots.into())
-            ));
+            parts.push(format!("{} of {} slots free", format_number(free), format_number(status.slots.into())));
         }
     }
     parts.extend(format_p99_lateness(&status.lateness));
@@ -287,10 +239,7 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
         !is_left_out
     });
     let most = slowest?.late_ms_max;
-    Some(most.map_or_else(
-        || "late starts".to_owned(),
-        |ms| format!("starts within {}", format_duration(ms)),
-    ))
+    Some(most.map_or_else(|| "late starts".to_owned(), |ms| format!("starts within {}", format_duration(ms))))
 }
 
 /// Returns the progress of a run, as HTML.
@@ -335,11 +284,7 @@ async fn draw_day_charts(visit: &PageRequest) -> Result<Option<(String, String, 
             format!("most at {time}: <a href=\"{link}\">{starts} in one minute</a>{estimated}{spread}")
         }
     };
-    let only = |past, ahead| v1::MinutesReply {
-        past,
-        ahead,
-        ..v1::MinutesReply::default()
-    };
+    let only = |past, ahead| v1::MinutesReply { past, ahead, ..v1::MinutesReply::default() };
     Ok(Some((
         "each time links to the timeline".to_owned(),
         draw_starts_chart(&only(past, Vec::new()), range(minute - DAY_MS, minute), clock, ""),
@@ -362,9 +307,6 @@ mod tests {
         assert_eq!(of(&most).as_deref(), Some("starts within 5 ms"));
         let some = [bucket(Some(5), 190), bucket(Some(1000), 9), bucket(None, 1)];
         assert_eq!(of(&some).as_deref(), Some("starts within 1 s"));
-        assert_eq!(
-            of(&[bucket(Some(5), 1), bucket(None, 1)]).as_deref(),
-            Some("late starts")
-        );
+        assert_eq!(of(&[bucket(Some(5), 1), bucket(None, 1)]).as_deref(), Some("late starts"));
     }
 }

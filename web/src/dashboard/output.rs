@@ -46,11 +46,7 @@ impl Window {
     pub(super) fn from_query(query: &Fields) -> Self {
         let [from, before, at] = ["from", "before", "at"].map(|name| query.get(name).parse().ok());
         match query.get("find") {
-            "" => from
-                .map(Self::From)
-                .or(before.map(Self::Before))
-                .or(at.map(Self::Around))
-                .unwrap_or_default(),
+            "" => from.map(Self::From).or(before.map(Self::Before)).or(at.map(Self::Around)).unwrap_or_default(),
             text => Self::Search(from.unwrap_or(0), text.to_ascii_lowercase()),
         }
     }
@@ -84,21 +80,13 @@ pub(super) struct OutputExcerpt {
 
 impl OutputExcerpt {
     fn new(window: Window) -> Self {
-        Self {
-            end_offset: window.first_offset(),
-            window,
-            ..Self::default()
-        }
+        Self { end_offset: window.first_offset(), window, ..Self::default() }
     }
 
     /// Returns the end of the output that a run's record has.
     pub(super) fn from_record(data: Bytes) -> Self {
         let mut excerpt = Self::default();
-        excerpt.append_chunk(&LogsChunk {
-            data,
-            tail_only: true,
-            ..LogsChunk::default()
-        });
+        excerpt.append_chunk(&LogsChunk { data, tail_only: true, ..LogsChunk::default() });
         excerpt
     }
 
@@ -196,12 +184,8 @@ impl OutputExcerpt {
 /// Reads the name of a run.
 pub(super) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
     let run: Result<RunId, _> = text.parse();
-    let unknown = |_| {
-        Problem::new(
-            FailureKind::NotFound,
-            format!("{text:.40?} is not a run; expected for example 42:3"),
-        )
-    };
+    let unknown =
+        |_| Problem::new(FailureKind::NotFound, format!("{text:.40?} is not a run; expected for example 42:3"));
     run.map(to_wire::run_id).map_err(unknown)
 }
 
@@ -251,13 +235,7 @@ pub(super) async fn serve_run_output(
     let is_html = !visit.query.get("lines").is_empty();
     let number = |name: &str| visit.query.get(name).parse::<u64>().unwrap_or(0);
     let (run, attempt) = (parse_run_id(&run)?, u32::try_from(number("attempt")).unwrap_or(0));
-    let request = LogsRequest {
-        run: Some(run),
-        attempt,
-        offset: number("from"),
-        follow: is_html,
-        tail: None,
-    };
+    let request = LogsRequest { run: Some(run), attempt, offset: number("from"), follow: is_html, tail: None };
     let chunks = visit.grpc_client().logs(request).await?.into_inner();
     let (kind, body) = match is_html {
         true => {
@@ -300,16 +278,9 @@ mod tests {
     fn read(text: &str, window: Window, size: usize) -> OutputExcerpt {
         let first = window.first_offset();
         let mut excerpt = OutputExcerpt::new(window);
-        for (data, offset) in text.as_bytes()[first as usize..]
-            .chunks(size)
-            .zip((first..).step_by(size))
-        {
+        for (data, offset) in text.as_bytes()[first as usize..].chunks(size).zip((first..).step_by(size)) {
             if !excerpt.has_more {
-                excerpt.append_chunk(&LogsChunk {
-                    offset,
-                    data: data.to_vec().into(),
-                    ..LogsChunk::default()
-                });
+                excerpt.append_chunk(&LogsChunk { offset, data: data.to_vec().into(), ..LogsChunk::default() });
             }
         }
         excerpt.trim();
@@ -317,11 +288,7 @@ mod tests {
     }
 
     fn text_of(excerpt: &OutputExcerpt) -> String {
-        excerpt
-            .lines
-            .iter()
-            .map(|line| String::from_utf8_lossy(&line.text))
-            .collect()
+        excerpt.lines.iter().map(|line| String::from_utf8_lossy(&line.text)).collect()
     }
 
     #[test]
@@ -335,11 +302,7 @@ mod tests {
             forwards.push_str(&page);
         }
         while backwards.len() < text.len() {
-            let page = text_of(&read(
-                &text,
-                Window::Before((text.len() - backwards.len()) as u64),
-                65_536,
-            ));
+            let page = text_of(&read(&text, Window::Before((text.len() - backwards.len()) as u64), 65_536));
             assert!((1..=EXCERPT_BYTES).contains(&(page.len() as u64)));
             backwards.insert_str(0, &page);
         }

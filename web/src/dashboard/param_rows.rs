@@ -9,11 +9,8 @@ use sched_document::{Document, name};
 use serde_json::{Map, Value};
 
 /// The fields of a row after the name: key in a declaration, label and placeholder.
-const PARTS: [(&str, &str, &str); 3] = [
-    ("default", "Default", "None: required"),
-    ("choices", "Choices", "Any, or: eu, us"),
-    ("help", "Help", ""),
-];
+const PARTS: [(&str, &str, &str); 3] =
+    [("default", "Default", "None: required"), ("choices", "Choices", "Any, or: eu, us"), ("help", "Help", "")];
 
 fn field_name(row: usize, part: &str) -> String {
     format!("param-{row}-{part}")
@@ -27,12 +24,7 @@ fn declarations(document: &Document) -> Map<String, Value> {
 fn format_part(part: &Value) -> String {
     match part {
         Value::Array(choices) => choices.iter().map(format_part).collect::<Vec<_>>().join(", "),
-        _ => part
-            .as_str()
-            .unwrap_or_default()
-            .replace(['\r', '\n'], " ")
-            .trim()
-            .to_owned(),
+        _ => part.as_str().unwrap_or_default().replace(['\r', '\n'], " ").trim().to_owned(),
     }
 }
 
@@ -58,10 +50,7 @@ pub(super) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
     let (old, mut new) = (declarations(document), Map::new());
     let mut old_rows = old.clone().into_iter();
     for row in 1..=TRIGGER_PARAMS_MAX {
-        let mut declared = old_rows
-            .next()
-            .and_then(|(_, declared)| declared.as_object().cloned())
-            .unwrap_or_default();
+        let mut declared = old_rows.next().and_then(|(_, declared)| declared.as_object().cloned()).unwrap_or_default();
         for (part, ..) in PARTS {
             match form.get(&field_name(row, part)) {
                 text if text == declared.get(part).map(format_part).unwrap_or_default() => None,
@@ -78,11 +67,7 @@ pub(super) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
     // The document refuses too many.
     new.extend(old_rows);
     if new != old {
-        set(
-            document,
-            name::PARAMS,
-            Vec::from_iter((!new.is_empty()).then(|| Value::from(new).to_string())),
-        );
+        set(document, name::PARAMS, Vec::from_iter((!new.is_empty()).then(|| Value::from(new).to_string())));
     }
     Ok(())
 }
@@ -99,16 +84,13 @@ pub(super) fn field_at(form: &Fields, place: &str) -> Option<String> {
 pub(super) fn build_inputs(form: &Fields) -> Vec<Input> {
     let used = (1..=TRIGGER_PARAMS_MAX).rfind(|row| !form.get(&field_name(*row, "name")).is_empty());
     let inputs = (1..=TRIGGER_PARAMS_MAX.min(used.unwrap_or(0) + 1)).flat_map(|row| {
-        [("name", "Parameter", "")]
-            .into_iter()
-            .chain(PARTS)
-            .map(move |(part, label, placeholder)| Input {
-                name: field_name(row, part),
-                label: format!("{label} {row}"),
-                value: form.get(&field_name(row, part)).to_owned(),
-                placeholder,
-                ..Input::default()
-            })
+        [("name", "Parameter", "")].into_iter().chain(PARTS).map(move |(part, label, placeholder)| Input {
+            name: field_name(row, part),
+            label: format!("{label} {row}"),
+            value: form.get(&field_name(row, part)).to_owned(),
+            placeholder,
+            ..Input::default()
+        })
     });
     inputs.collect()
 }

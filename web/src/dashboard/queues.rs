@@ -29,17 +29,12 @@ struct Row {
 
 /// Returns the filter for the runs of a queue.
 pub(super) fn runs_filter(namespace: &str, queue: &str) -> Fields {
-    Fields::default()
-        .with("queue", queue)
-        .with("q", &format!("namespace:{namespace}"))
+    Fields::default().with("queue", queue).with("q", &format!("namespace:{namespace}"))
 }
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let request = v1::ListQueuesRequest {
-        limit: ROWS_PER_PAGE,
-        cursor: visit.query.get("cursor").to_owned(),
-        namespace: None,
-    };
+    let request =
+        v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor: visit.query.get("cursor").to_owned(), namespace: None };
     let reply = visit.read_local(request).await?;
     let page = Page {
         may_settle: visit.is_allowed(Call::SettleQueue),

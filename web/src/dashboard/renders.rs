@@ -63,11 +63,7 @@ impl Entry {
         if !content.warning.is_empty() {
             warning = format!("{warning} {}", content.warning);
         }
-        Ok(Arc::new(PageContent {
-            warning,
-            retry_after_s: problem.retry_after_s(),
-            ..PageContent::clone(content)
-        }))
+        Ok(Arc::new(PageContent { warning, retry_after_s: problem.retry_after_s(), ..PageContent::clone(content) }))
     }
 }
 
@@ -106,12 +102,7 @@ impl PageCache {
         if kept.len() >= OLD_PAGES_MAX {
             kept.retain(|_, entry| is_new(entry));
         }
-        let entry = Arc::new(Entry {
-            began: Instant::now(),
-            change,
-            page: OnceCell::new(),
-            last,
-        });
+        let entry = Arc::new(Entry { began: Instant::now(), change, page: OnceCell::new(), last });
         if kept.len() < PAGES_MAX {
             kept.insert(key, entry.clone());
         }
@@ -168,10 +159,7 @@ mod tests {
         let get = |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
         let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
         assert!(get(1, overloaded()).await.is_err());
-        let good = PageContent {
-            html: "rows".to_owned(),
-            ..PageContent::default()
-        };
+        let good = PageContent { html: "rows".to_owned(), ..PageContent::default() };
         get(2, Ok(Arc::new(good))).await.unwrap();
         for (change, age) in [(3, "5 s"), (4, "10 s")] {
             tokio::time::advance(Duration::from_secs(5)).await;

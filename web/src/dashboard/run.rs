@@ -89,12 +89,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
     let state = run.state();
     let is_over = matches!(state, RunState::Finished | RunState::Failed | RunState::Terminated);
     let query = &visit.query;
-    let attempt = query
-        .get("attempt")
-        .parse()
-        .ok()
-        .filter(|attempt| *attempt > 0)
-        .unwrap_or(run.attempts_count);
+    let attempt = query.get("attempt").parse().ok().filter(|attempt| *attempt > 0).unwrap_or(run.attempts_count);
     let is_newest = attempt == run.attempts_count;
     // Output comes through the leader.
     let read = match run.attempts_count > 0 && visit.is_confirmed {
@@ -103,16 +98,9 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
     };
     let has_worker = read.is_some();
     // The record keeps the end of the newest attempt.
-    let output = read
-        .or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail)))
-        .unwrap_or_default();
-    let success = success
-        .into_iter()
-        .find(|success| success.id != run.id && run.parent.is_none());
-    let differences = success
-        .as_ref()
-        .map(|success| diff_with_last_success(visit, &run, success))
-        .unwrap_or_default();
+    let output = read.or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail))).unwrap_or_default();
+    let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
+    let differences = success.as_ref().map(|success| diff_with_last_success(visit, &run, success)).unwrap_or_default();
     let result = String::from_utf8_lossy(&reply.result).into_owned();
     let file = format!("{}runs/{}/output?attempt={attempt}", visit.up, format_run_id(id));
     let is_followed = !is_over && has_worker && is_newest && output.window == Window::End;
@@ -162,10 +150,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         facts: build_detail_rows(visit, &run),
         children: fetch_child_rows(visit, &run).await?,
         result,
-        success: success
-            .and_then(|success| success.id)
-            .map(|id| run_link(visit, id))
-            .unwrap_or_default(),
+        success: success.and_then(|success| success.id).map(|id| run_link(visit, id)).unwrap_or_default(),
         differences,
         id: text.clone(),
     };
@@ -192,11 +177,7 @@ async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<Deta
         let page = visit.read_local(request.clone()).await?;
         rows.extend(page.runs.iter().map(|child| {
             let (link, state) = (run_link(visit, child.id.unwrap_or_default()), child.state());
-            let state = format!(
-                "<span class=\"state {}\">{}</span>",
-                run_state_class(state),
-                run_state_label(state)
-            );
+            let state = format!("<span class=\"state {}\">{}</span>", run_state_class(state), run_state_label(state));
             detail_row(&child.worker, format!("{link} {state} {}", escape(&child.reason)))
         }));
         if page.cursor.is_empty() {
@@ -263,11 +244,7 @@ fn summary(visit: &PageRequest, run: &v1::Run) -> String {
 }
 
 fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<Button> {
-    let button = |value, name| Button {
-        value,
-        name,
-        is_retry: value == "retry",
-    };
+    let button = |value, name| Button { value, name, is_retry: value == "retry" };
     match run.state() {
         RunState::Failed | RunState::Terminated if visit.is_allowed(Call::Retry) && run.parent.is_none() => {
             vec![button("retry", "Retry")]
@@ -298,10 +275,7 @@ fn neighbour_links(visit: &PageRequest, run: v1::RunId, newest: Option<&v1::Run>
         links.push(link(&of(run.number + 1), &format!("Run {} ›", run.number + 1)));
     }
     if let Some(success) = success.and_then(|success| success.id) {
-        links.push(link(
-            &of(success.number),
-            &format!("Last success: run {}", success.number),
-        ));
+        links.push(link(&of(success.number), &format!("Last success: run {}", success.number)));
     }
     links.join(" ")
 }
@@ -376,10 +350,7 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     let texts = [
         ("Late", format_lateness(run)),
         ("Needs", needs.join(" ")),
-        (
-            "Exit code",
-            run.exit_code.map(|code| code.to_string()).unwrap_or_default(),
-        ),
+        ("Exit code", run.exit_code.map(|code| code.to_string()).unwrap_or_default()),
         ("Progress", format_progress(run)),
         ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
         ("Caused by", origin.to_owned()),
@@ -397,24 +368,12 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     for (number, attempt) in (first + 1..).zip(&run.attempts) {
         let end = match attempt.ended() {
             v1::AttemptEnd::Unspecified => "under way".to_owned(),
-            end => end
-                .as_str_name()
-                .trim_start_matches("ATTEMPT_END_")
-                .to_lowercase()
-                .replace('_', " "),
+            end => end.as_str_name().trim_start_matches("ATTEMPT_END_").to_lowercase().replace('_', " "),
         };
-        let value = format!(
-            "{}, {}, {end}",
-            clock.short_html(attempt.assigned_at_unix_ms),
-            escape(&attempt.worker)
-        );
+        let value = format!("{}, {}, {end}", clock.short_html(attempt.assigned_at_unix_ms), escape(&attempt.worker));
         facts.push(detail_row(&format!("Attempt {number}"), value));
     }
-    facts.extend(
-        run.params
-            .iter()
-            .map(|param| detail_row(&param.key, escape(&param.value))),
-    );
+    facts.extend(run.params.iter().map(|param| detail_row(&param.key, escape(&param.value))));
     facts
 }
 
@@ -433,13 +392,7 @@ fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run)
     ];
     let different = pairs.into_iter().filter(|(_, then, now)| then != now);
     let shown = |text: &str| {
-        if text.is_empty() {
-            "none".to_owned()
-        } else {
-            escape(text)
-        }
+        if text.is_empty() { "none".to_owned() } else { escape(text) }
     };
-    different
-        .map(|(name, then, now)| detail_row(name, format!("{} → {}", shown(&then), shown(&now))))
-        .collect()
+    different.map(|(name, then, now)| detail_row(name, format!("{} → {}", shown(&then), shown(&now)))).collect()
 }

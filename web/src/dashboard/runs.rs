@@ -94,10 +94,7 @@ pub(super) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Res
     }
     match sched_document::parse_instant(text, Some(&clock.zone)) {
         Ok(at) => Ok(Some(at.as_millis())),
-        Err(problem) => Err(Problem::malformed(
-            field,
-            format!("{field}: {problem}; or how long ago, such as 24h"),
-        )),
+        Err(problem) => Err(Problem::malformed(field, format!("{field}: {problem}; or how long ago, such as 24h"))),
     }
 }
 
@@ -217,10 +214,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let is_whole = cursor.is_empty() && fields.get("cursor").is_empty();
     if !is_whole && (is_grouped || !page.sorting.column.is_empty()) {
         let verb = if is_grouped { "grouped" } else { "sorted" };
-        page.count += &format!(
-            " Only {} runs are {verb} at a time.",
-            format_number(PAGE_ITEMS_MAX.into())
-        );
+        page.count += &format!(" Only {} runs are {verb} at a time.", format_number(PAGE_ITEMS_MAX.into()));
     }
     PageContent::new("Runs", &page)
 }
@@ -234,10 +228,7 @@ fn group_by_reason(visit: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameRe
     }
     groups.retain(|hash, _| chosen.is_empty() || hash == chosen);
     let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
-    let word = STATE_FILTERS
-        .iter()
-        .find(|(value, _)| *value == state)
-        .map_or("", |(_, word)| *word);
+    let word = STATE_FILTERS.iter().find(|(value, _)| *value == state).map_or("", |(_, word)| *word);
     let count = format!(
         "{} of {}, {}.",
         format_count(runs.len() as u64, &format!("{} run", word.to_lowercase())),
@@ -247,17 +238,13 @@ fn group_by_reason(visit: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameRe
     let mut groups: Vec<_> = groups.into_iter().collect();
     // The hash decides between equals, so that nothing moves.
     groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
-    let largest = groups
-        .iter()
-        .take(GROUPS_MAX)
-        .map(|(hash, runs)| build_group(visit, hash, runs, groups.len()));
+    let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(visit, hash, runs, groups.len()));
     (largest.collect(), count)
 }
 
 /// Returns a filter as people read it.
 fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
-    text.parse()
-        .map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
+    text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
 fn distinct_tasks(runs: &[&v1::Run]) -> BTreeSet<u64> {
@@ -267,10 +254,7 @@ fn distinct_tasks(runs: &[&v1::Run]) -> BTreeSet<u64> {
 /// Names the first tasks. Jobs without a name count once for each function.
 fn name_tasks(runs: &[&v1::Run]) -> String {
     let title = |run: &v1::Run| run.job_title.clone().filter(|_| run.task_name.is_none());
-    let tasks: BTreeSet<_> = runs
-        .iter()
-        .map(|run| title(run).unwrap_or_else(|| task_name_of_run(run)))
-        .collect();
+    let tasks: BTreeSet<_> = runs.iter().map(|run| title(run).unwrap_or_else(|| task_name_of_run(run))).collect();
     let names: Vec<_> = tasks.iter().take(NAMED_TASKS_MAX).map(String::as_str).collect();
     match tasks.len() - names.len() {
         0 => names.join(", "),
@@ -291,11 +275,7 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], group_count: 
         RunState::Pending | RunState::Assigned | RunState::Running => ("all cancel", format!("Cancel {size}…")),
         _ => ("", String::new()),
     };
-    let shown = if visit.query.get("reason") == hash {
-        runs.len()
-    } else {
-        ROWS_MAX.min(runs.len())
-    };
+    let shown = if visit.query.get("reason") == hash { runs.len() } else { ROWS_MAX.min(runs.len()) };
     let rest = (runs.len() - shown) as u64;
     RunsWithSameReason {
         hash: hash.to_owned(),
@@ -331,10 +311,7 @@ mod tests {
             ("exit code 1", "exit code 1"),
             ("exit code 137", "exit code 137"),
             ("could not connect to db-3:5432", "could not connect to …"),
-            (
-                "(request 6f1c-22) timed out after 30001 ms",
-                "(request …) timed out after … ms",
-            ),
+            ("(request 6f1c-22) timed out after 30001 ms", "(request …) timed out after … ms"),
             ("", ""),
         ] {
             assert_eq!(mask_variable_words(text), same);
@@ -345,16 +322,10 @@ mod tests {
             state: state.into(),
             ..v1::Run::default()
         };
-        let (one, two) = (
-            run("no route to db-3", RunState::Failed),
-            run("no route to db-4", RunState::Failed),
-        );
+        let (one, two) = (run("no route to db-3", RunState::Failed), run("no route to db-4", RunState::Failed));
         assert_eq!(normalized_reason(&one), "exit code 1: no route to …");
         assert_eq!(group_hash(&one), group_hash(&two));
-        assert_ne!(
-            group_hash(&one),
-            group_hash(&run("no route to db-3", RunState::Terminated))
-        );
+        assert_ne!(group_hash(&one), group_hash(&run("no route to db-3", RunState::Terminated)));
     }
 
     #[test]
@@ -375,11 +346,7 @@ mod tests {
 
     #[test]
     fn query_filters_map_to_list_runs_request() {
-        let clock = ViewerClock {
-            zone: TimeZone::UTC,
-            name: "UTC".to_owned(),
-            now: 100_000_000,
-        };
+        let clock = ViewerClock { zone: TimeZone::UTC, name: "UTC".to_owned(), now: 100_000_000 };
         let of = |query: &str| build_list_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
         assert!(of("").states.is_empty());
         let plain = of("state=failed");

@@ -15,29 +15,13 @@ pub(super) const EXAMPLES: [&str; 8] = [
     "*/10 9-17 * * 1-5",
 ];
 /// In the order of their numbers in cron.
-const WEEKDAYS: [&str; 7] = [
-    "Sunday",
-    "Monday",
-    "Tuesday",
-    "Wednesday",
-    "Thursday",
-    "Friday",
-    "Saturday",
-];
-const UNITS: [(&str, u64); 4] = [
-    ("day", 86_400_000),
-    ("hour", 3_600_000),
-    ("minute", 60_000),
-    ("second", 1000),
-];
+const WEEKDAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
+const UNITS: [(&str, u64); 4] = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
 
 /// Returns the field and the value that words stand for. The document checks the value.
 pub(super) fn parse(text: &str) -> Option<(&'static str, String)> {
     let lower = text.to_ascii_lowercase();
-    for (prefix, field) in [
-        ("once at ", name::SCHEDULE_AT),
-        ("after each ", name::SCHEDULE_AFTER_EACH),
-    ] {
+    for (prefix, field) in [("once at ", name::SCHEDULE_AT), ("after each ", name::SCHEDULE_AFTER_EACH)] {
         if lower.starts_with(prefix) {
             return Some((field, text[prefix.len()..].trim().to_owned()));
         }
@@ -46,19 +30,11 @@ pub(super) fn parse(text: &str) -> Option<(&'static str, String)> {
     let words: Vec<&str> = lower.split([' ', ',']).filter(is_meaningful).collect();
     if let Some(at) = words.iter().position(|word| *word == "at") {
         let (hours, minute) = parse_times(&words[at + 1..].join(" "))?;
-        return Some((
-            name::SCHEDULE_CRON,
-            format!("{minute} {hours} {}", parse_days(&words[..at])?),
-        ));
+        return Some((name::SCHEDULE_CRON, format!("{minute} {hours} {}", parse_days(&words[..at])?)));
     }
     let interval = |count: &str, unit: &str| {
-        let (unit, _) = UNITS
-            .iter()
-            .find(|(name, _)| *name == unit.trim_end_matches('s') || name.starts_with(unit))?;
-        Some((
-            name::SCHEDULE_EVERY,
-            format!("{}{}", count.parse::<u32>().ok()?, &unit[..1]),
-        ))
+        let (unit, _) = UNITS.iter().find(|(name, _)| *name == unit.trim_end_matches('s') || name.starts_with(unit))?;
+        Some((name::SCHEDULE_EVERY, format!("{}{}", count.parse::<u32>().ok()?, &unit[..1])))
     };
     match words[..] {
         ["request" | "manual" | "manually"] => Some((name::SCHEDULE_MANUAL, true.to_string())),
@@ -80,23 +56,16 @@ fn parse_times(text: &str) -> Option<(String, u8)> {
     // In `6 and 7pm`, the first time could be either.
     let is_clear =
         |time: &str| !text.contains(' ') || time.ends_with('m') || (time.contains(':') && !text.contains('m'));
-    let times: Vec<_> = text
-        .split(' ')
-        .map(|time| parse_time(time).filter(|_| is_clear(time)))
-        .collect::<Option<_>>()?;
+    let times: Vec<_> =
+        text.split(' ').map(|time| parse_time(time).filter(|_| is_clear(time))).collect::<Option<_>>()?;
     let (_, minute) = *times.first()?;
-    let hours: Option<Vec<_>> = times
-        .iter()
-        .map(|(hour, own)| (*own == minute).then(|| hour.to_string()))
-        .collect();
+    let hours: Option<Vec<_>> = times.iter().map(|(hour, own)| (*own == minute).then(|| hour.to_string())).collect();
     Some((hours?.join(","), minute))
 }
 
 /// Reads `18:30`, `6:30pm` or `6pm`.
 fn parse_time(text: &str) -> Option<(u8, u8)> {
-    let half = [("am", 0), ("pm", 12)]
-        .into_iter()
-        .find_map(|(word, hours)| Some((text.strip_suffix(word)?, hours)));
+    let half = [("am", 0), ("pm", 12)].into_iter().find_map(|(word, hours)| Some((text.strip_suffix(word)?, hours)));
     let digits = half.map_or(text, |(digits, _)| digits);
     let (hour, minute) = digits.split_once(':').unwrap_or((digits, "0"));
     let (hour, minute): (u8, u8) = (hour.parse().ok()?, minute.parse().ok()?);
@@ -111,9 +80,7 @@ fn parse_time(text: &str) -> Option<(u8, u8)> {
 fn parse_days(words: &[&str]) -> Option<String> {
     let weekday = |word: &&str| {
         let word = word.trim_end_matches('s');
-        let number = WEEKDAYS
-            .iter()
-            .position(|day| word.len() >= 3 && day.to_ascii_lowercase().starts_with(word));
+        let number = WEEKDAYS.iter().position(|day| word.len() >= 3 && day.to_ascii_lowercase().starts_with(word));
         number.map(|number| number.to_string())
     };
     Some(match words {
@@ -121,10 +88,7 @@ fn parse_days(words: &[&str]) -> Option<String> {
         ["day" | "daily" | "night" | "nightly"] => "* * *".to_owned(),
         ["weekday" | "weekdays"] => "* * 1-5".to_owned(),
         ["month" | "monthly", "day", day] => format!("{} * *", day.parse::<u8>().ok()?),
-        days => format!(
-            "* * {}",
-            days.iter().map(weekday).collect::<Option<Vec<_>>>()?.join(",")
-        ),
+        days => format!("* * {}", days.iter().map(weekday).collect::<Option<Vec<_>>>()?.join(",")),
     })
 }
 
@@ -159,11 +123,7 @@ fn format_cron(expression: &str) -> Option<String> {
     let days = match (day, weekdays) {
         ("*", "*") => "day".to_owned(),
         ("*", "1-5") => "weekday".to_owned(),
-        ("*", _) => weekdays
-            .split(',')
-            .map(weekday)
-            .collect::<Option<Vec<_>>>()?
-            .join(" and "),
+        ("*", _) => weekdays.split(',').map(weekday).collect::<Option<Vec<_>>>()?.join(" and "),
         (_, "*") => format!("month on day {}", day.parse::<u8>().ok()?),
         _ => return None,
     };
@@ -203,37 +163,19 @@ mod tests {
 
     #[test]
     fn no_sequence_of_words_panics() {
-        let words = [
-            "every",
-            "at",
-            "once at",
-            "after each",
-            "day",
-            "s",
-            "İ",
-            "255pm",
-            "3:",
-            ",",
-            "*",
-            "99999999999",
-            "",
-        ];
+        let words =
+            ["every", "at", "once at", "after each", "day", "s", "İ", "255pm", "3:", ",", "*", "99999999999", ""];
         for number in 0..words.len().pow(4) {
-            let text = [0, 1, 2, 3]
-                .map(|place| words[number / words.len().pow(place) % words.len()])
-                .join(" ");
+            let text = [0, 1, 2, 3].map(|place| words[number / words.len().pow(place) % words.len()]).join(" ");
             assert!(parse(&text).is_none_or(|(field, _)| SCHEDULE_FIELDS.contains(&field)));
         }
     }
 
     #[test]
     fn examples_are_written_as_they_were_typed() {
-        for words in EXAMPLES.into_iter().chain([
-            "every 24 hours",
-            "every 1500ms",
-            "every day at 02:30 and 14:30",
-            "0 3 1 * 1",
-        ]) {
+        for words in
+            EXAMPLES.into_iter().chain(["every 24 hours", "every 1500ms", "every day at 02:30 and 14:30", "0 3 1 * 1"])
+        {
             let (field, value) = parse(words).unwrap();
             let mut document = Document::default();
             document.set(sched_document::field(field).unwrap(), vec![value]);

@@ -37,9 +37,7 @@ const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
 /// Returns the value of a cookie.
 pub(super) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     let values = headers.get_all(header::COOKIE).into_iter();
-    let mut pairs = values
-        .filter_map(|value| value.to_str().ok())
-        .flat_map(|value| value.split(';'));
+    let mut pairs = values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(';'));
     pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
@@ -61,10 +59,7 @@ pub(super) fn request_host(request: &Parts) -> Option<Authority> {
 
 /// Adds a new session to a response.
 pub(super) fn with_session(response: Response, root: &str, token: &Token) -> Response {
-    with_cookie(
-        response,
-        session_cookie(root, &token.to_text(), SESSION_LIFETIME_MS / 1000),
-    )
+    with_cookie(response, session_cookie(root, &token.to_text(), SESSION_LIFETIME_MS / 1000))
 }
 
 /// Returns the cookie of a session. Other programs on the same host do not get it if they have paths of their own.
@@ -74,11 +69,7 @@ fn session_cookie(root: &str, token: &str, lifetime_s: u64) -> String {
 }
 
 pub(super) fn session_cookie_name(root: &str) -> &'static str {
-    if root == "/" {
-        SESSION_COOKIE
-    } else {
-        SUBPATH_SESSION_COOKIE
-    }
+    if root == "/" { SESSION_COOKIE } else { SUBPATH_SESSION_COOKIE }
 }
 
 /// Turns the session of a request into its authorization. Returns whether it has one, and no other authorization.
@@ -103,9 +94,7 @@ pub(super) struct CsrfToken {
 }
 
 fn form_signing_key(headers: &HeaderMap) -> hmac::Key {
-    let token = headers
-        .get(header::AUTHORIZATION)
-        .map_or(&[][..], HeaderValue::as_bytes);
+    let token = headers.get(header::AUTHORIZATION).map_or(&[][..], HeaderValue::as_bytes);
     hmac::Key::new(hmac::HMAC_SHA256, token)
 }
 
@@ -129,10 +118,7 @@ impl CsrfToken {
             let problem = "the form was made for another login; reload the page and try again";
             return Err(Problem::new(FailureKind::Denied, problem));
         }
-        Ok(Self {
-            key: key.to_owned(),
-            proof: proof.to_owned(),
-        })
+        Ok(Self { key: key.to_owned(), proof: proof.to_owned() })
     }
 
     /// Returns the request key of one step. The same step of the same form is carried out once.
@@ -162,19 +148,11 @@ pub(super) struct LoginPage<'a> {
 
 impl<'a> LoginPage<'a> {
     pub(super) fn new(ui: &DashboardState, to: &'a str, problem: &'a str) -> Self {
-        Self {
-            up: "",
-            problem,
-            to: safe_redirect_target(to),
-            providers: ui.node.sign_on().providers(),
-            command: "",
-        }
+        Self { up: "", problem, to: safe_redirect_target(to), providers: ui.node.sign_on().providers(), command: "" }
     }
 
     fn sign_on_link(&self, provider: &str) -> String {
-        Fields::default()
-            .with("to", self.to)
-            .to_url(&format!("{}sign-on/{provider}", self.up))
+        Fields::default().with("to", self.to).to_url(&format!("{}sign-on/{provider}", self.up))
     }
 
     pub(super) fn respond(&self, status: StatusCode) -> Response {
@@ -188,12 +166,7 @@ impl<'a> LoginPage<'a> {
 /// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
 pub(super) fn safe_redirect_target(to: &str) -> &str {
     // Browsers drop tabs and line breaks, and read `%2e` as a dot.
-    let path = to
-        .split(['?', '#'])
-        .next()
-        .unwrap_or_default()
-        .to_ascii_lowercase()
-        .replace("%2e", ".");
+    let path = to.split(['?', '#']).next().unwrap_or_default().to_ascii_lowercase().replace("%2e", ".");
     let stays_below = !path.split('/').any(|segment| segment.trim_end() == "..");
     let is_page = to.starts_with("ui/")
         && stays_below
@@ -222,11 +195,7 @@ pub(super) async fn log_in(State(ui): State<DashboardState>, request: Request) -
     let form = read_form(body).await?;
     let to = form.get("to");
     match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
-        Ok(token) => Ok(with_session(
-            redirect(safe_redirect_target(to)),
-            &base_path(&*ui.node, &parts),
-            &token,
-        )),
+        Ok(token) => Ok(with_session(redirect(safe_redirect_target(to)), &base_path(&*ui.node, &parts), &token)),
         Err(problem) => Ok(LoginPage::new(&ui, to, &problem.failure.message).respond(problem.status)),
     }
 }
@@ -237,9 +206,7 @@ async fn exchange_login_token_for_session(
     given: &str,
 ) -> Result<Token, Problem> {
     let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
-    let one_time: Token = given
-        .parse()
-        .map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
+    let one_time: Token = given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
     let authorization = HeaderValue::try_from(format!("Bearer {}", *one_time.to_text()));
     let mut authorization = authorization.map_err(|_| refused("this is not a token".to_owned()))?;
     authorization.set_sensitive(true);
@@ -267,11 +234,7 @@ pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) 
     let is_session = set_authorization_from_cookie(&mut parts, &root);
     let form = read_form(body).await?;
     CsrfToken::from_form(&parts.headers, &form)?;
-    let ended = if is_session {
-        revoke_session(&ui, &parts).await
-    } else {
-        Ok(())
-    };
+    let ended = if is_session { revoke_session(&ui, &parts).await } else { Ok(()) };
     let response = match ended {
         Ok(()) => redirect("login"),
         Err(problem) => {
@@ -284,9 +247,7 @@ pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) 
 
 /// Revokes the token of a session.
 async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
-    let request = LogoutRequest {
-        request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())),
-    };
+    let request = LogoutRequest { request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())) };
     let reply = retry_until(Instant::now() + RETRY_TIMEOUT, || {
         Stub::new(InProcessTransport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
     });
@@ -341,10 +302,7 @@ mod tests {
             (&ann, form.with("proof", "zz")),
             (&ann, Fields::default()),
         ] {
-            assert_eq!(
-                CsrfToken::from_form(headers, &form).unwrap_err().status,
-                StatusCode::FORBIDDEN
-            );
+            assert_eq!(CsrfToken::from_form(headers, &form).unwrap_err().status, StatusCode::FORBIDDEN);
         }
     }
 

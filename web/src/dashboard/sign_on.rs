@@ -39,15 +39,9 @@ pub(super) async fn handle(
     };
     let mut response = step.unwrap_or_else(|problem| {
         let text = format!("The sign-on failed: {}", problem.failure.message);
-        LoginPage {
-            up: "../",
-            ..LoginPage::new(&ui, query.get("to"), &text)
-        }
-        .respond(problem.status)
+        LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }.respond(problem.status)
     });
-    response
-        .headers_mut()
-        .insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
     response
 }
 
@@ -69,50 +63,28 @@ async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Field
     };
     let (url, ticket) = ui.node.sign_on().begin(parts, provider, back, goal).await?;
     let root = session::base_path(&*ui.node, parts);
-    Ok(with_cookie(
-        redirect(&url),
-        ticket_cookie(&root, &ticket, SIGN_ON_STEP_MS_MAX / 1000),
-    ))
+    Ok(with_cookie(redirect(&url), ticket_cookie(&root, &ticket, SIGN_ON_STEP_MS_MAX / 1000)))
 }
 
 async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
     let root = session::base_path(&*ui.node, parts);
-    let ticket = session::cookie(&parts.headers, &ticket_cookie_name(&root))
-        .unwrap_or_default()
-        .to_owned();
+    let ticket = session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
     // The page was loaded a second time.
     if ticket.is_empty() && session::set_authorization_from_cookie(parts, &root) {
         return Ok(redirect("../ui/now"));
     }
     let code = match query.get("error") {
         "" => Ok(query.get("code")),
-        error => Err(format!(
-            "the provider answers {error:.50} {:.300}",
-            query.get("error_description")
-        )),
+        error => Err(format!("the provider answers {error:.50} {:.300}", query.get("error_description"))),
     };
     let service = ui.node.sign_on();
-    let response = match service
-        .finish(parts, provider, &ticket, (query.get("state"), code))
-        .await?
-    {
-        (token, SignOnGoal::Page(to)) => session::with_session(
-            redirect(&format!("../{}", session::safe_redirect_target(&to))),
-            &root,
-            &token,
-        ),
+    let response = match service.finish(parts, provider, &ticket, (query.get("state"), code)).await? {
+        (token, SignOnGoal::Page(to)) => {
+            session::with_session(redirect(&format!("../{}", session::safe_redirect_target(&to))), &root, &token)
+        }
         (token, SignOnGoal::CommandLine) => {
-            let command = &format!(
-                "echo {} | schedcli login {}",
-                *token.to_text(),
-                service.client_address()
-            );
-            LoginPage {
-                up: "../",
-                command,
-                ..LoginPage::new(ui, "", "")
-            }
-            .respond(StatusCode::OK)
+            let command = &format!("echo {} | schedcli login {}", *token.to_text(), service.client_address());
+            LoginPage { up: "../", command, ..LoginPage::new(ui, "", "") }.respond(StatusCode::OK)
         }
     };
     Ok(with_cookie(response, ticket_cookie(&root, "", 0)))
@@ -124,8 +96,5 @@ fn ticket_cookie_name(root: &str) -> String {
 
 /// With `SameSite=Strict`, the browser would not send it when it comes from the provider.
 fn ticket_cookie(root: &str, ticket: &str, lifetime_s: u64) -> String {
-    format!(
-        "{}={ticket}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax",
-        ticket_cookie_name(root)
-    )
+    format!("{}={ticket}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax", ticket_cookie_name(root))
 }

@@ -35,10 +35,7 @@ impl Sorting {
             (true, true) => ("descending", column.to_owned()),
         };
         let query = self.query.with("sort", &next).with("skip", "").with("cursor", "");
-        format!(
-            "<th aria-sort=\"{state}\">{}</th>",
-            link(&query.to_url(self.path), label)
-        )
+        format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label))
     }
 
     /// Sorts items. Those without a value come last in both directions.
@@ -64,15 +61,8 @@ impl Sorting {
             links += &link(&at(end), "Next page");
         } else if !cursor.is_empty() {
             // The node may have looked at many and found few.
-            let name = if items.len() < rows {
-                "Continue the search"
-            } else {
-                "Next page"
-            };
-            links += &link(
-                &self.query.with("skip", "").with("cursor", cursor).to_url(self.path),
-                name,
-            );
+            let name = if items.len() < rows { "Continue the search" } else { "Next page" };
+            links += &link(&self.query.with("skip", "").with("cursor", cursor).to_url(self.path), name);
         }
         (&items[first..end], links)
     }

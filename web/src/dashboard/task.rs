@@ -114,14 +114,8 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
     let marks = build_chart_marks(visit, &runs, &ledger);
     let mut history = build_history(visit, task.id, &runs, ledger);
     history.truncate(HISTORY_LINES_MAX);
-    let since = task
-        .pause
-        .as_ref()
-        .map(|pause| pause.since_unix_ms)
-        .or(task.failing_since_unix_ms);
-    let last = runs
-        .iter()
-        .filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
+    let since = task.pause.as_ref().map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
+    let last = runs.iter().filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
     let under_way = runs.iter().rev().filter(|run| run.ended_at_unix_ms.is_none());
     let policies = SHOWN_FIELDS.into_iter().filter(|(_, field)| document.has(field));
     let page = Page {
@@ -135,28 +129,17 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
         has_movable_start: !document.has(name::SCHEDULE_CRON) && !document.has(name::SCHEDULE_MANUAL),
         condition: Condition::of(&task),
         pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
-        under_way: under_way
-            .take(RUNS_UNDER_WAY_MAX)
-            .map(|run| RunRow::new(visit, run))
-            .collect(),
+        under_way: under_way.take(RUNS_UNDER_WAY_MAX).map(|run| RunRow::new(visit, run)).collect(),
         since: since.map(|at| clock.short_html(at)).unwrap_or_default(),
-        last: last
-            .max_by_key(|run| run.ended_at_unix_ms)
-            .map(|run| RunRow::new(visit, run)),
+        last: last.max_by_key(|run| run.ended_at_unix_ms).map(|run| RunRow::new(visit, run)),
         description: link_addresses(document.text(name::DESCRIPTION).unwrap_or_default()),
         action: describe_action(&task),
-        policies: policies
-            .map(|(label, field)| (label, document.list(field).join(", ")))
-            .collect(),
+        policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
         zone: clock.name.clone(),
         // The first line has the name, the schedule and the state.
         lines: lines.into_iter().skip(1).collect(),
         durations: draw_durations(&marks, clock),
-        next: ahead
-            .iter()
-            .take(UPCOMING_LISTED_MAX)
-            .map(|at| clock.start_html(*at))
-            .collect(),
+        next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
         clock_changes: describe_daylight_saving_effects(visit, &task),
         history,
         created: format_creation_info(clock, &task),
@@ -180,22 +163,13 @@ fn describe_action(task: &v1::Task) -> String {
 
 fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
     let at = clock.exact_html(task.created_at_unix_ms);
-    let by = if task.by.is_empty() {
-        String::new()
-    } else {
-        format!(" by {}", escape(&task.by))
-    };
+    let by = if task.by.is_empty() { String::new() } else { format!(" by {}", escape(&task.by)) };
     format!("created {at}{by}, generation {}", task.generation)
 }
 
 /// Returns the document that describes a task.
 pub(super) fn to_document(task: &v1::Task) -> Result<Document, Problem> {
-    let unknown = || {
-        Problem::new(
-            v1::FailureKind::Unsupported,
-            "This release does not know this form of task.",
-        )
-    };
+    let unknown = || Problem::new(v1::FailureKind::Unsupported, "This release does not know this form of task.");
     Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
 }
 
@@ -207,10 +181,7 @@ pub(super) fn to_yaml(document: &Document) -> Result<String, Problem> {
 pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec<String>, Problem> {
     let request = v1::ExplainRequest { subject: Some(subject) };
     let lines = visit.read_local(request).await?.lines;
-    Ok(lines
-        .iter()
-        .map(|line| visit.clock.localize_instants(&strip_escape_sequences(line)))
-        .collect())
+    Ok(lines.iter().map(|line| visit.clock.localize_instants(&strip_escape_sequences(line))).collect())
 }
 
 /// Returns the definitions that a task has had, each with its time as HTML.
@@ -234,11 +205,7 @@ async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>
         ..v1::TimelineRequest::default()
     };
     let tasks = visit.read_local(request).await?.tasks;
-    let soon = tasks
-        .into_iter()
-        .next()
-        .map(|task| task.ahead_unix_ms)
-        .unwrap_or_default();
+    let soon = tasks.into_iter().next().map(|task| task.ahead_unix_ms).unwrap_or_default();
     if !soon.is_empty() {
         return Ok(soon);
     }
@@ -272,19 +239,9 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
             RunState::Failed | RunState::Lost => "no",
             RunState::Terminated | RunState::Unspecified => "open",
         };
-        let title = format!(
-            "{id} {state}, {}, {}",
-            clock.format_short(run.scheduled_at_unix_ms),
-            format_duration(ms)
-        );
+        let title = format!("{id} {state}, {}, {}", clock.format_short(run.scheduled_at_unix_ms), format_duration(ms));
         let link = format!("{}runs/{id}", visit.up);
-        marks.push(Occurrence {
-            class,
-            due: run.scheduled_at_unix_ms,
-            ms,
-            link,
-            title,
-        });
+        marks.push(Occurrence { class, due: run.scheduled_at_unix_ms, ms, link, title });
     }
     // Older lines are about occurrences that are not drawn.
     let oldest = runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
@@ -297,13 +254,7 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
         };
         if at >= oldest {
             let (link, title) = ("#runs".to_owned(), format!("{title}, {}", clock.format_short(at)));
-            marks.push(Occurrence {
-                class,
-                due: at,
-                ms: 0,
-                link,
-                title,
-            });
+            marks.push(Occurrence { class, due: at, ms: 0, link, title });
         }
     }
     marks.sort_by_key(|mark| mark.due);
@@ -314,20 +265,14 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
 fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
     let of_run = |run: &v1::Run| {
         let row = RunRow::new(visit, run);
-        HistoryLine {
-            due: run.scheduled_at_unix_ms,
-            run: run_link(visit, &row.id, &row.id),
-            row,
-        }
+        HistoryLine { due: run.scheduled_at_unix_ms, run: run_link(visit, &row.id, &row.id), row }
     };
     let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
     let oldest = match runs.len() < RUNS_MAX as usize {
         true => i64::MIN,
         false => runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms),
     };
-    let of_ledger = ledger
-        .into_iter()
-        .filter_map(|line| ledger_history_line(visit, task, line));
+    let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(visit, task, line));
     lines.extend(of_ledger.filter(|line| line.due >= oldest));
     lines.sort_by_key(|line| std::cmp::Reverse(line.due));
     lines
@@ -335,35 +280,17 @@ fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v
 
 fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> Option<HistoryLine> {
     let several = |count: u64| {
-        if count > 1 {
-            format!("{count} starts")
-        } else {
-            String::new()
-        }
+        if count > 1 { format!("{count} starts") } else { String::new() }
     };
     let (state, kind, first, last, count, reason) = match line.fact? {
-        Fact::Missed(line) => (
-            "MISSED",
-            "missed",
-            line.first_unix_ms,
-            line.last_unix_ms,
-            line.count,
-            line.reason,
-        ),
+        Fact::Missed(line) => ("MISSED", "missed", line.first_unix_ms, line.last_unix_ms, line.count, line.reason),
         Fact::Skipped(line) => {
             let at = line.scheduled_at_unix_ms;
             ("SKIPPED", "off", at, at, 1, line.reason)
         }
         Fact::Closed(line) => {
             let reason = format!("closed by the calendar {}", line.calendar);
-            (
-                "SKIPPED",
-                "off",
-                line.first_unix_ms,
-                line.last_unix_ms,
-                line.count,
-                reason,
-            )
+            ("SKIPPED", "off", line.first_unix_ms, line.last_unix_ms, line.count, reason)
         }
         Fact::DrainFailed(fact) => ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, fact.reason),
         Fact::StaleReport(fact) => {

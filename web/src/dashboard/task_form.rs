@@ -28,46 +28,28 @@ const PLACES: [(&str, &str); 10] = [
 
 /// Returns the field of the form that shows a place of a document.
 pub(super) fn field_at(place: &str) -> Option<&'static str> {
-    let contains = |part: &str| {
-        place
-            .strip_prefix(part)
-            .is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']))
-    };
-    PLACES
-        .into_iter()
-        .find(|(_, part)| contains(part))
-        .map(|(input, _)| input)
+    let contains =
+        |part: &str| place.strip_prefix(part).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
+    PLACES.into_iter().find(|(_, part)| contains(part)).map(|(input, _)| input)
 }
 
 /// Whether the action is a command that the form can change, or there is none yet.
 pub(super) fn has_plain_command(document: &Document) -> bool {
-    ACTION_FIELDS
-        .iter()
-        .all(|kind| *kind == name::ACTION_COMMAND || !document.has(kind))
+    ACTION_FIELDS.iter().all(|kind| *kind == name::ACTION_COMMAND || !document.has(kind))
 }
 
 /// Returns the texts of the form. A schedule that cannot have a zone is shown with `zone`, for the one that may replace it.
 pub(super) fn read(document: &Document, zone: &str) -> Fields {
-    PLACES
-        .into_iter()
-        .fold(param_rows::read(document, Fields::default()), |form, (input, place)| {
-            let text = match input {
-                "command" => format_command(document.list(name::ACTION_COMMAND)),
-                "schedule" => schedule_words::format(document).unwrap_or_default(),
-                "zone" => document
-                    .text(place)
-                    .unwrap_or(if takes_zone(document) { "UTC" } else { zone })
-                    .to_owned(),
-                "channel" => document
-                    .list(place)
-                    .iter()
-                    .find(|rule| is_channel(rule))
-                    .cloned()
-                    .unwrap_or_default(),
-                _ => document.list(place).join(", "),
-            };
-            form.with(input, &text)
-        })
+    PLACES.into_iter().fold(param_rows::read(document, Fields::default()), |form, (input, place)| {
+        let text = match input {
+            "command" => format_command(document.list(name::ACTION_COMMAND)),
+            "schedule" => schedule_words::format(document).unwrap_or_default(),
+            "zone" => document.text(place).unwrap_or(if takes_zone(document) { "UTC" } else { zone }).to_owned(),
+            "channel" => document.list(place).iter().find(|rule| is_channel(rule)).cloned().unwrap_or_default(),
+            _ => document.list(place).join(", "),
+        };
+        form.with(input, &text)
+    })
 }
 
 /// Writes the changed fields of a form into the document from which it was [`read`].
@@ -91,16 +73,9 @@ pub(super) fn write(document: &mut Document, form: &Fields, zone: &str) -> Resul
                     set(document, name::SCHEDULE_TZ, items(form.get("zone")));
                 }
             }
-            "worker" => set(
-                document,
-                place,
-                text.split(',').flat_map(|label| items(label.trim())).collect(),
-            ),
+            "worker" => set(document, place, text.split(',').flat_map(|label| items(label.trim())).collect()),
             "channel" => {
-                let others = document
-                    .list(place)
-                    .iter()
-                    .filter(|rule| **rule != shown.get(input) && **rule != text);
+                let others = document.list(place).iter().filter(|rule| **rule != shown.get(input) && **rule != text);
                 let rules = items(&text).into_iter().chain(others.cloned()).collect();
                 set(document, place, rules);
             }
@@ -139,10 +114,7 @@ fn write_schedule(document: &mut Document, words: &str) -> Result<(), Rejection>
             format!("{words:.80?} is not understood; expected for example {expected}"),
         ));
     };
-    for field in fields()
-        .iter()
-        .filter(|field| field.name.starts_with("schedule.") && !field.with.contains(&form))
-    {
+    for field in fields().iter().filter(|field| field.name.starts_with("schedule.") && !field.with.contains(&form)) {
         document.set(field, Vec::new());
     }
     set(document, form, vec![value]);
@@ -203,18 +175,8 @@ policy: {tries: 3, overlap: skip, require: {disk: large}, notify: [ops, end=audi
             ("command", "/bin/ls -l", "[pg_dump, a b]", "[/bin/ls, -l]"),
             ("command", "/bin/ls *", "[pg_dump, a b]", "[/bin/sh, -c, /bin/ls *]"),
             ("schedule", "every hour", "cron: 30 2 * * *", "every: 1h"),
-            (
-                "schedule",
-                "on request",
-                "cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m",
-                "manual: true",
-            ),
-            (
-                "command",
-                "/bin/ls {param:DAY}",
-                "[pg_dump, a b]",
-                "[/bin/ls, '{param:DAY}']",
-            ),
+            ("schedule", "on request", "cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m", "manual: true"),
+            ("command", "/bin/ls {param:DAY}", "[pg_dump, a b]", "[/bin/ls, '{param:DAY}']"),
             ("param-1-name", "DATE", "DAY", "DATE"),
             ("param-1-default", "7", "default: ''", "default: '7'"),
             ("param-2-name", " ", ", SHOP: {choices: ['a,b', c]}", ""),

@@ -26,11 +26,7 @@ pub(super) fn build_filter_tabs(
     (path, field): (&str, &str),
     all: &[(&str, &'static str)],
 ) -> Vec<FilterTab> {
-    let first_page = query
-        .with("cursor", "")
-        .with("skip", "")
-        .with("reason", "")
-        .with("sort", "");
+    let first_page = query.with("cursor", "").with("skip", "").with("reason", "").with("sort", "");
     let tab = |(value, name): &(&str, &'static str)| FilterTab {
         link: first_page.with(field, value).to_url(path),
         name,
@@ -116,15 +112,8 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let at_most = u64::from(PAGE_ITEMS_MAX);
     // Few tasks are read whole, so that they can be counted.
     let is_small = !status.counts_hidden && status.tasks <= at_most;
-    let limit = if is_small || !fields.get("sort").is_empty() {
-        PAGE_ITEMS_MAX
-    } else {
-        ROWS_PER_PAGE
-    };
-    let request = |fields: &Fields| v1::ListTasksRequest {
-        limit,
-        ..build_list_request(fields)
-    };
+    let limit = if is_small || !fields.get("sort").is_empty() { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
+    let request = |fields: &Fields| v1::ListTasksRequest { limit, ..build_list_request(fields) };
     let mut reply = visit.read_local(request(&fields)).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
     let by_beginning = is_search && fields.get("show").is_empty() && fields.get("within").is_empty();
@@ -137,22 +126,12 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (shown, mut more) = sorting.page(&reply.tasks, &reply.cursor);
     let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(visit, task)).collect();
     if by_beginning && reply.cursor.is_empty() && fields.get("within").is_empty() {
-        let within = fields
-            .with("within", "1")
-            .with("cursor", "")
-            .with("skip", "")
-            .to_url("tasks");
+        let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
         more += &link(&within, "Names that contain this text");
     }
-    let (read, is_whole) = (
-        reply.tasks.len() as u64,
-        reply.cursor.is_empty() && fields.get("cursor").is_empty(),
-    );
+    let (read, is_whole) = (reply.tasks.len() as u64, reply.cursor.is_empty() && fields.get("cursor").is_empty());
     let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
-    let namespaces = reply
-        .tasks
-        .iter()
-        .filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
+    let namespaces = reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
     let allowed = visit.access.rights.all_namespaces();
     let allowed = allowed.names().into_iter().flatten().cloned();
     let page = Page {
@@ -162,25 +141,17 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         tabs: build_filter_tabs(&fields, ("tasks", "show"), &TASK_FILTERS),
         namespaces: namespaces.chain(allowed).chain(request(&fields).namespace).collect(),
         count: match all {
-            _ if !is_whole && !sorting.column.is_empty() => format!(
-                "Sorted among {} only. Narrow the search to sort all.",
-                format_count(read, "task")
-            ),
+            _ if !is_whole && !sorting.column.is_empty() => {
+                format!("Sorted among {} only. Narrow the search to sort all.", format_count(read, "task"))
+            }
             Some(all) => format_count(all, "task"),
             None if status.counts_hidden => format!("{read} on this page"),
-            None => format!(
-                "{} on this page; the cluster has {}",
-                rows.len(),
-                format_count(status.tasks, "task")
-            ),
+            None => format!("{} on this page; the cluster has {}", rows.len(), format_count(status.tasks, "task")),
         },
         conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
         sorting,
         // Newer tasks are not included.
-        filter: fields
-            .with("cursor", "")
-            .with("before", &visit.clock.now.to_string())
-            .to_query(),
+        filter: fields.with("cursor", "").with("before", &visit.clock.now.to_string()).to_query(),
         rows,
         all: match all {
             Some(all) => format!("All {} that match", format_number(all)),
@@ -208,9 +179,7 @@ fn count_conditions(tasks: &[v1::Task]) -> Vec<(&'static str, &'static str, usiz
     for task in tasks {
         *counts.entry(Condition::of(task)).or_default() += 1;
     }
-    let counts = counts
-        .into_iter()
-        .map(|(condition, count)| (condition.label_and_class(), count));
+    let counts = counts.into_iter().map(|(condition, count)| (condition.label_and_class(), count));
     counts.map(|((label, class), count)| (label, class, count)).collect()
 }
 
@@ -234,16 +203,10 @@ mod tests {
     fn query_filters_map_to_list_tasks_request() {
         let of = |query: &str| build_list_request(&Fields::parse(query.as_bytes()));
         let plain = of("");
-        assert_eq!(
-            (plain.order(), plain.limit, plain.states.len()),
-            (TaskOrder::Name, ROWS_PER_PAGE, 0)
-        );
+        assert_eq!((plain.order(), plain.limit, plain.states.len()), (TaskOrder::Name, ROWS_PER_PAGE, 0));
         let found = of("q=back+team%3Dops+namespace:shop&cursor=x");
         assert_eq!((found.name.as_str(), found.text.as_str()), ("back", ""));
-        assert_eq!(
-            (found.labels["team"].as_str(), found.namespace.as_deref()),
-            ("ops", Some("shop"))
-        );
+        assert_eq!((found.labels["team"].as_str(), found.namespace.as_deref()), ("ops", Some("shop")));
         assert_eq!(found.cursor, "x");
         let within = of("q=back&within=1");
         assert_eq!((within.name.as_str(), within.text.as_str()), ("", "back"));

@@ -28,25 +28,17 @@ impl Line {
 /// Splits a chunk into lines.
 pub(super) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
     let mut offset = chunk.offset;
-    chunk
-        .data
-        .split_inclusive(|byte| *byte == b'\n')
-        .zip(0..)
-        .map(move |(text, index)| {
-            let earlier = &chunk.times[..chunk.times.partition_point(|time| time.offset <= offset)];
-            let line = Line {
-                offset,
-                number: if chunk.line == 0 {
-                    0
-                } else {
-                    chunk.line.saturating_add(index)
-                },
-                unix_ms: earlier.last().and_then(|time| time.unix_ms),
-                text: text.to_vec(),
-            };
-            offset = line.end_offset();
-            line
-        })
+    chunk.data.split_inclusive(|byte| *byte == b'\n').zip(0..).map(move |(text, index)| {
+        let earlier = &chunk.times[..chunk.times.partition_point(|time| time.offset <= offset)];
+        let line = Line {
+            offset,
+            number: if chunk.line == 0 { 0 } else { chunk.line.saturating_add(index) },
+            unix_ms: earlier.last().and_then(|time| time.unix_ms),
+            text: text.to_vec(),
+        };
+        offset = line.end_offset();
+        line
+    })
 }
 
 /// Turns output into HTML, line by line.
@@ -65,21 +57,14 @@ pub(super) struct AnsiRenderer {
 
 impl AnsiRenderer {
     pub(super) fn new(attempt: u32, wanted: &str) -> Self {
-        Self {
-            attempt,
-            wanted: wanted.to_ascii_lowercase(),
-            ..Self::default()
-        }
+        Self { attempt, wanted: wanted.to_ascii_lowercase(), ..Self::default() }
     }
 
     /// Appends a line. Its time is an attribute, so that a copy of the text is without it.
     pub(super) fn render(&mut self, line: &Line, clock: &ViewerClock, html: &mut String) {
         if !self.is_within {
             let (at, attempt) = (line.offset, self.attempt);
-            let _ = write!(
-                html,
-                "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\""
-            );
+            let _ = write!(html, "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\"");
             if let Some(time) = line.unix_ms {
                 let _ = write!(html, " data-at=\"{}\"", clock.format_with(time, "%H:%M:%S"));
             }
@@ -98,12 +83,7 @@ impl AnsiRenderer {
         if !self.wanted.is_empty() {
             for (at, found) in text.to_ascii_lowercase().match_indices(&self.wanted) {
                 let end = at + found.len();
-                let _ = write!(
-                    html,
-                    "{}<mark>{}</mark>",
-                    escape(&text[done..at]),
-                    escape(&text[at..end])
-                );
+                let _ = write!(html, "{}<mark>{}</mark>", escape(&text[done..at]), escape(&text[at..end]));
                 done = end;
             }
         }
@@ -134,11 +114,7 @@ impl AnsiRenderer {
         // Programs that draw a progress bar return to the beginning of the line.
         let text = text.replace("\r\n", "\n").replace('\r', "\n");
         let shown = |c: char| {
-            if c == '\n' || c == '\t' || is_safe_to_display(c) {
-                c
-            } else {
-                '\u{fffd}'
-            }
+            if c == '\n' || c == '\t' || is_safe_to_display(c) { c } else { '\u{fffd}' }
         };
         let text = self.highlight(&text.chars().map(shown).collect::<String>());
         let colour = self.colour.map(|colour| format!("<span class=\"c{colour}\">"));
@@ -173,22 +149,9 @@ mod tests {
     use super::*;
 
     fn render(painter: &mut AnsiRenderer, data: &[u8], offset: u64, line: u64) -> String {
-        let clock = ViewerClock {
-            zone: jiff::tz::TimeZone::UTC,
-            name: "UTC".to_owned(),
-            now: 0,
-        };
-        let times = vec![sched_proto::v1::OutputTime {
-            offset: 104,
-            unix_ms: Some(61_000),
-        }];
-        let chunk = LogsChunk {
-            offset,
-            line,
-            times,
-            data: data.to_vec().into(),
-            ..LogsChunk::default()
-        };
+        let clock = ViewerClock { zone: jiff::tz::TimeZone::UTC, name: "UTC".to_owned(), now: 0 };
+        let times = vec![sched_proto::v1::OutputTime { offset: 104, unix_ms: Some(61_000) }];
+        let chunk = LogsChunk { offset, line, times, data: data.to_vec().into(), ..LogsChunk::default() };
         let mut html = String::new();
         split_lines(&chunk).for_each(|line| painter.render(&line, &clock, &mut html));
         html
@@ -205,10 +168,7 @@ mod tests {
         for (text, html) in [
             ("<script>alert(1)</script>", "&lt;script&gt;alert(1)&lt;/script&gt;"),
             ("\x1b[31mred\x1b[0m plain", "<span class=\"c1\">red</span> plain"),
-            (
-                "\x1b[1;92mok\x1b[22m!",
-                "<span class=\"c2\"><b>ok</b></span><span class=\"c2\">!</span>",
-            ),
+            ("\x1b[1;92mok\x1b[22m!", "<span class=\"c2\"><b>ok</b></span><span class=\"c2\">!</span>"),
             ("\x1b[38;5;196mx", "x"),
             ("\x1b[2J\x1b[Hx", "x"),
             ("\x1b]0;title\x07x", "x"),
@@ -232,19 +192,9 @@ mod tests {
         let first = render(&mut painter, b"One\n\x1b[34mtw", 100, 7);
         let link = |at: u64| format!("<a id=\"o{at}\" href=\"?attempt=2&amp;at={at}#o{at}\" tabindex=\"-1\"");
         let (blue, time) = ("<span class=\"c4\">", "data-at=\"00:01:01\"");
-        assert_eq!(
-            first,
-            format!(
-                "{}>7</a><mark>On</mark>e\n{} {time}>8</a>{blue}tw</span>",
-                link(100),
-                link(104)
-            )
-        );
+        assert_eq!(first, format!("{}>7</a><mark>On</mark>e\n{} {time}>8</a>{blue}tw</span>", link(100), link(104)));
         let second = render(&mut painter, b"o\nthree", 111, 8);
-        assert_eq!(
-            second,
-            format!("{blue}o\n</span>{} {time}>9</a>{blue}three</span>", link(113))
-        );
+        assert_eq!(second, format!("{blue}o\n</span>{} {time}>9</a>{blue}three</span>", link(113)));
     }
 
     #[test]
@@ -265,16 +215,7 @@ mod tests {
             b"\x07",
             b"a",
         ];
-        let tags = [
-            "<a id=\"o",
-            "</a>",
-            "<span class=\"c",
-            "</span>",
-            "<b>",
-            "</b>",
-            "<mark>",
-            "</mark>",
-        ];
+        let tags = ["<a id=\"o", "</a>", "<span class=\"c", "</span>", "<b>", "</b>", "<mark>", "</mark>"];
         let mut random = 1_u64;
         for _ in 0..20_000 {
             let mut painter = AnsiRenderer::new(1, "<B");

@@ -66,10 +66,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let from = parse_instant("from", fields.get("from"), clock)?;
     let to = parse_instant("to", fields.get("to"), clock)?;
     let range = match (from, to) {
-        (None, None) => Range {
-            from: clock.now - DEFAULT_HALF_RANGE_MS,
-            to: clock.now + DEFAULT_HALF_RANGE_MS,
-        },
+        (None, None) => Range { from: clock.now - DEFAULT_HALF_RANGE_MS, to: clock.now + DEFAULT_HALF_RANGE_MS },
         (from, to) => Range {
             from: from.unwrap_or(clock.now),
             to: to.unwrap_or_else(|| from.unwrap_or(clock.now).saturating_add(DAY_MS)),
@@ -104,16 +101,11 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         ranges: range_links(visit, range),
         minutes,
         axis: draw_time_axis(range, clock, ""),
-        rows: reply
-            .tasks
-            .iter()
-            .map(|task| task_row(task, range, clock.now))
-            .collect(),
+        rows: reply.tasks.iter().map(|task| task_row(task, range, clock.now)).collect(),
         more: match (reply.more, fields.get("q").is_empty()) {
-            (true, true) => format!(
-                "{}; there are more. Choose a shorter time, or search.",
-                format_count(shown, "task")
-            ),
+            (true, true) => {
+                format!("{}; there are more. Choose a shorter time, or search.", format_count(shown, "task"))
+            }
             (true, false) => format!(
                 "{}; there may be more. Choose a shorter time, or search for the beginning of a name.",
                 format_count(shown, "task")
@@ -124,10 +116,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         hours: (0..24).map(|hour| format!("{hour:02}")).collect(),
         lateness,
         lateness_link: match may_count && !wants_lateness {
-            true => link(
-                &fields.with("late", "1").to_url("timeline"),
-                "Lateness of the last 7 days",
-            ),
+            true => link(&fields.with("late", "1").to_url("timeline"), "Lateness of the last 7 days"),
             false => String::new(),
         },
     };
@@ -135,10 +124,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 }
 
 pub(super) async fn fetch_minutes(visit: &PageRequest, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
-    let request = v1::MinutesRequest {
-        from_unix_ms: from,
-        to_unix_ms: to,
-    };
+    let request = v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to };
     visit.read_local(request).await
 }
 
@@ -150,10 +136,7 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
     }
     if !task.ahead_unix_ms.is_empty() {
         let more = if task.more_ahead { "more than " } else { "" };
-        parts.push(format!(
-            "{more}{} to come",
-            format_count(task.ahead_unix_ms.len() as u64, "start")
-        ));
+        parts.push(format!("{more}{} to come", format_count(task.ahead_unix_ms.len() as u64, "start")));
     }
     Row {
         id: task.id,
@@ -189,10 +172,7 @@ fn range_links(visit: &PageRequest, range: Range) -> String {
 /// Returns the beginning and end of the current night, or of the next one during the day.
 fn night_range(clock: &ViewerClock) -> (i64, i64) {
     let at = |unix_ms: i64, time: &str| {
-        let day = clock
-            .to_zoned(unix_ms)
-            .map(|at| at.strftime("%Y-%m-%d").to_string())
-            .unwrap_or_default();
+        let day = clock.to_zoned(unix_ms).map(|at| at.strftime("%Y-%m-%d").to_string()).unwrap_or_default();
         sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
     };
     let morning = at(clock.now, "08:00");
@@ -209,9 +189,7 @@ fn hourly_lateness(reply: &v1::MinutesReply, clock: &ViewerClock) -> Vec<DayLate
         let Some(at) = clock.to_zoned(minute.begins_unix_ms) else {
             continue;
         };
-        let hours = days
-            .entry(at.strftime("%Y-%m-%d").to_string())
-            .or_insert_with(|| vec![Vec::new(); 24]);
+        let hours = days.entry(at.strftime("%Y-%m-%d").to_string()).or_insert_with(|| vec![Vec::new(); 24]);
         let Some(buckets) = usize::try_from(at.hour()).ok().and_then(|hour| hours.get_mut(hour)) else {
             continue;
         };
@@ -236,10 +214,7 @@ fn hourly_lateness(reply: &v1::MinutesReply, clock: &ViewerClock) -> Vec<DayLate
             is_late: most.is_none_or(|most| most > LATE_THRESHOLD_MS),
         }
     };
-    let day = |(name, hours): (String, Vec<Vec<u64>>)| DayLateness {
-        name,
-        hours: hours.iter().map(hour).collect(),
-    };
+    let day = |(name, hours): (String, Vec<Vec<u64>>)| DayLateness { name, hours: hours.iter().map(hour).collect() };
     days.into_iter().rev().map(day).collect()
 }
 
@@ -290,14 +265,8 @@ mod tests {
             ..v1::MinutesReply::default()
         };
         let days = hourly_lateness(&reply, &clock);
-        assert_eq!(
-            (days.len(), days[0].name.as_str(), days[0].hours.len()),
-            (1, "2027-03-01", 24)
-        );
-        let texts: Vec<_> = days[0].hours[9..12]
-            .iter()
-            .map(|hour| (hour.text.as_str(), hour.is_late))
-            .collect();
+        assert_eq!((days.len(), days[0].name.as_str(), days[0].hours.len()), (1, "2027-03-01", 24));
+        let texts: Vec<_> = days[0].hours[9..12].iter().map(|hour| (hour.text.as_str(), hour.is_late)).collect();
         assert_eq!(texts, [("5 ms", false), ("later", true), ("", false)]);
     }
 }

@@ -37,10 +37,7 @@ pub(super) struct RunForm {
 impl RunForm {
     /// Returns the dialog of a task that has parameters.
     pub(super) fn dialog(visit: &PageRequest, task: &v1::Task) -> Option<Self> {
-        let form = Self {
-            is_dialog: true,
-            ..Self::new(visit, task, &[])
-        };
+        let form = Self { is_dialog: true, ..Self::new(visit, task, &[]) };
         (visit.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)
     }
 
@@ -81,14 +78,7 @@ pub(super) async fn show(Path(task): Path<String>, visit: PageRequest) -> Respon
         let task = fetch_task(&visit, &task).await?.task.unwrap_or_default();
         let earlier = match visit.query.get("like") {
             "" => None,
-            run => {
-                visit
-                    .read_local(v1::GetRunRequest {
-                        run: Some(parse_run_id(run)?),
-                    })
-                    .await?
-                    .run
-            }
+            run => visit.read_local(v1::GetRunRequest { run: Some(parse_run_id(run)?) }).await?.run,
         };
         let form = RunForm::new(&visit, &task, &earlier.unwrap_or_default().params);
         PageContent::new(&form.title, &form)
@@ -114,35 +104,21 @@ async fn process_run_form(visit: &PageRequest, task: &str, body: Body) -> Result
     // The back button shows a form with the same key. With other values, it asks for another run.
     let values = params.iter().map(|param| (&param.key, &param.value));
     let request = key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
-    let call = v1::TriggerRequest {
-        request,
-        task: task_ref_by_id(task.id),
-        params,
-    };
-    let (page, message) = match visit
-        .grpc_client()
-        .trigger(call)
-        .await
-        .map(|reply| reply.into_inner().run.map(format_run_id))
-    {
-        Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),
-        Ok(None) => (
-            format!("tasks/{}", task.id),
-            "It runs when the scheduler is started.".to_owned(),
-        ),
-        Err(refusal) => {
-            let Problem { status, failure } = refusal.into();
-            match form.inputs.iter_mut().find(|input| input.name == failure.field) {
-                Some(input) => input.set_error(&failure),
-                None => form.problem = failure.message,
+    let call = v1::TriggerRequest { request, task: task_ref_by_id(task.id), params };
+    let (page, message) =
+        match visit.grpc_client().trigger(call).await.map(|reply| reply.into_inner().run.map(format_run_id)) {
+            Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),
+            Ok(None) => (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned()),
+            Err(refusal) => {
+                let Problem { status, failure } = refusal.into();
+                match form.inputs.iter_mut().find(|input| input.name == failure.field) {
+                    Some(input) => input.set_error(&failure),
+                    None => form.problem = failure.message,
+                }
+                let content = PageContent { status, ..PageContent::new(&form.title, &form)? };
+                return Ok(visit.respond_with(&content, &key, fields.get("back")));
             }
-            let content = PageContent {
-                status,
-                ..PageContent::new(&form.title, &form)?
-            };
-            return Ok(visit.respond_with(&content, &key, fields.get("back")));
-        }
-    };
+        };
     Ok(visit.redirect(&format!("{}{page}", visit.up), true, &message))
 }
 
@@ -150,16 +126,9 @@ async fn process_run_form(visit: &PageRequest, task: &str, body: Body) -> Result
 fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
     let values = fields.iter().filter_map(|(field, value)| {
         let name = field.strip_prefix(FIELD_PREFIX)?;
-        let has_default = task
-            .spec
-            .as_ref()?
-            .params
-            .get(name)
-            .is_some_and(|spec| spec.default.is_some());
-        (has_default || !value.is_empty()).then(|| v1::Param {
-            key: name.to_owned(),
-            value: normalize_line_ends(value),
-        })
+        let has_default = task.spec.as_ref()?.params.get(name).is_some_and(|spec| spec.default.is_some());
+        (has_default || !value.is_empty())
+            .then(|| v1::Param { key: name.to_owned(), value: normalize_line_ends(value) })
     });
     values.collect()
 }

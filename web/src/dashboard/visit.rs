@@ -71,11 +71,7 @@ impl PageContent {
     /// # Errors
     /// The template fails, which never happens.
     pub(super) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
-        Ok(Self {
-            title: title.to_owned(),
-            html: render_template(template)?,
-            ..Self::default()
-        })
+        Ok(Self { title: title.to_owned(), html: render_template(template)?, ..Self::default() })
     }
 }
 
@@ -180,9 +176,7 @@ impl PageRequest {
     /// Returns a call that this node answers from its own tables. They were brought up to date once for all calls of a page.
     pub(super) fn local_request<T>(&self, message: T) -> tonic::Request<T> {
         let mut request = tonic::Request::new(message);
-        request
-            .metadata_mut()
-            .insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
+        request.metadata_mut().insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
         set_local_read(request.metadata_mut());
         request
     }
@@ -206,12 +200,7 @@ impl PageRequest {
         let Ok(status) = self.grpc_client().status(self.local_request(StatusRequest {})).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
         };
-        let StatusReply {
-            node,
-            leader,
-            state_unix_ms: known,
-            ..
-        } = status.into_inner();
+        let StatusReply { node, leader, state_unix_ms: known, .. } = status.into_inner();
         let age = format_duration(self.clock.now.abs_diff(known));
         let problem = match leader {
             Some(_) => "The leader does not answer.",
@@ -291,12 +280,7 @@ impl PageRequest {
         };
         let hidden =
             |name: &str, text: &str| format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(text));
-        let form = [
-            hidden("key", &key.key),
-            hidden("proof", &key.proof),
-            hidden("back", back),
-        ]
-        .concat();
+        let form = [hidden("key", &key.key), hidden("proof", &key.proof), hidden("back", back)].concat();
         let page = match render_template(&page) {
             Ok(page) => page.replace(FORM_FIELDS_PLACEHOLDER, &form),
             Err(problem) => problem.failure.message,
@@ -317,10 +301,7 @@ impl PageRequest {
         // Browsers limit cookies to 4 KiB.
         let message: String = message.chars().take(400).collect();
         let message = Fields::default().with(kind, &message).to_query();
-        let cookie = format!(
-            "{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax",
-            self.root
-        );
+        let cookie = format!("{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax", self.root);
         with_cookie(redirect(to), cookie)
     }
 }
@@ -338,17 +319,10 @@ pub(super) fn relative_path_to_ui_root(path: &str) -> String {
 
 /// Returns the viewer's time zone: the one in the link, or the one that the browser remembers.
 fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone, String) {
-    let remembered = Fields::parse(
-        session::cookie(&parts.headers, ZONE_COOKIE)
-            .unwrap_or_default()
-            .as_bytes(),
-    );
+    let remembered = Fields::parse(session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default().as_bytes());
     let remembered = remembered.iter().next().map(|(name, _)| name.to_owned());
     let names = [Some(query.get("tz").to_owned()), remembered];
-    let known = names
-        .into_iter()
-        .flatten()
-        .find_map(|name| Some((ui.node.time_zones().zone(&name)?, name)));
+    let known = names.into_iter().flatten().find_map(|name| Some((ui.node.time_zones().zone(&name)?, name)));
     known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
 }
 
@@ -358,12 +332,7 @@ mod tests {
 
     #[test]
     fn relative_path_to_ui_root_matches_page_depth() {
-        for (path, way) in [
-            ("/ui/now", ""),
-            ("/ui/tasks/42", "../"),
-            ("/ui/tasks/42/edit", "../../"),
-            ("/ui/", ""),
-        ] {
+        for (path, way) in [("/ui/now", ""), ("/ui/tasks/42", "../"), ("/ui/tasks/42/edit", "../../"), ("/ui/", "")] {
             assert_eq!(relative_path_to_ui_root(path), way, "{path}");
         }
     }

@@ -44,10 +44,7 @@ struct WorkerCard {
 
 /// Returns one page of workers.
 pub(super) async fn fetch_workers(visit: &PageRequest, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
-    let request = visit.leader_request(v1::WorkersRequest {
-        limit,
-        cursor: cursor.to_owned(),
-    });
+    let request = visit.leader_request(v1::WorkersRequest { limit, cursor: cursor.to_owned() });
     Ok(visit.grpc_client().workers(request).await?.into_inner())
 }
 
@@ -69,11 +66,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     )?;
     let page = Page {
         may_drain: visit.is_allowed(Call::DrainWorker),
-        cards: reply
-            .workers
-            .into_iter()
-            .map(|worker| build_card(visit, worker, &held.runs, &ended.runs))
-            .collect(),
+        cards: reply.workers.into_iter().map(|worker| build_card(visit, worker, &held.runs, &ended.runs)).collect(),
         more: match reply.cursor.as_str() {
             "" => String::new(),
             cursor => link(&visit.query.with("cursor", cursor).to_url("workers"), "Next page"),
@@ -83,16 +76,10 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 }
 
 fn build_card(visit: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: &[v1::Run]) -> WorkerCard {
-    let own = held
-        .iter()
-        .rev()
-        .filter(|run| run.worker == worker.name)
-        .take(RUNS_SHOWN_MAX);
+    let own = held.iter().rev().filter(|run| run.worker == worker.name).take(RUNS_SHOWN_MAX);
     let runs: Vec<RunRow> = own.map(|run| RunRow::new(visit, run)).collect();
     let mut tasks = BTreeSet::new();
-    let ended = ended
-        .iter()
-        .filter(|run| run.worker == worker.name && tasks.insert(run.id.map(|id| id.task)));
+    let ended = ended.iter().filter(|run| run.worker == worker.name && tasks.insert(run.id.map(|id| id.task)));
     let query = Fields::default().with("q", &format!("worker:{}", worker.name));
     WorkerCard {
         state: worker.state().as_str_name().trim_start_matches("WORKER_STATE_"),
@@ -109,10 +96,7 @@ fn build_card(visit: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: 
             .unwrap_or_default(),
         other_runs: match u64::from(worker.running).saturating_sub(runs.len() as u64) {
             0 => String::new(),
-            others => link(
-                &query.with("state", "running").to_url("runs"),
-                &format_count(others, "other run"),
-            ),
+            others => link(&query.with("state", "running").to_url("runs"), &format_count(others, "other run")),
         },
         ended: ended.take(RUNS_SHOWN_MAX).map(|run| RunRow::new(visit, run)).collect(),
         history: query.to_url("runs"),

@@ -61,10 +61,7 @@ pub enum ConfigError {
 /// # Errors
 /// It cannot be read, or has an unknown key or a value of another type; the message has the line.
 pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, ConfigError> {
-    let bad = |problem: String| ConfigError::File {
-        path: path.to_owned(),
-        problem,
-    };
+    let bad = |problem: String| ConfigError::File { path: path.to_owned(), problem };
     let size = std::fs::metadata(path).map_err(|e| bad(e.to_string()))?.len();
     if size > FILE_BYTES_MAX {
         return Err(bad(format!("has {size} bytes, the limit is {FILE_BYTES_MAX}")));
@@ -100,11 +97,7 @@ fn find_key_line(text: &str, key: &str) -> usize {
 
 /// Returns the error for a value that cannot be used.
 pub fn invalid_setting(setting: &'static str, value: &dyn ToString, problem: impl Into<String>) -> ConfigError {
-    ConfigError::Bad {
-        setting,
-        value: value.to_string(),
-        problem: problem.into(),
-    }
+    ConfigError::Bad { setting, value: value.to_string(), problem: problem.into() }
 }
 
 /// Reads a length of time, in milliseconds.
@@ -140,11 +133,7 @@ pub fn check_member_address(setting: &'static str, value: String) -> Result<Stri
     if fine {
         Ok(value)
     } else {
-        Err(invalid_setting(
-            setting,
-            &value,
-            "expected host:port, for example node1.example.org:7500",
-        ))
+        Err(invalid_setting(setting, &value, "expected host:port, for example node1.example.org:7500"))
     }
 }
 
@@ -167,11 +156,7 @@ pub fn check_http_url(setting: &'static str, value: Option<String>) -> Result<St
 /// One is invalid or listed twice, or there are too many.
 pub fn check_member_addresses(setting: &'static str, values: Option<Vec<String>>) -> Result<Vec<String>, ConfigError> {
     let mut found: Vec<String> = Vec::new();
-    for value in values
-        .unwrap_or_default()
-        .into_iter()
-        .filter(|value| !value.trim().is_empty())
-    {
+    for value in values.unwrap_or_default().into_iter().filter(|value| !value.trim().is_empty()) {
         let value = check_member_address(setting, value)?;
         if found.contains(&value) {
             return Err(invalid_setting(setting, &value, "is listed twice"));
@@ -222,11 +207,7 @@ pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, Con
         }
     }
     if found.len() > LABELS_MAX {
-        return Err(invalid_setting(
-            "labels",
-            &found.len(),
-            format!("labels are too many; the limit is {LABELS_MAX}"),
-        ));
+        return Err(invalid_setting("labels", &found.len(), format!("labels are too many; the limit is {LABELS_MAX}")));
     }
     Ok(found)
 }
@@ -236,11 +217,7 @@ pub fn parse_labels(values: Vec<String>) -> Result<BTreeMap<String, String>, Con
 /// # Errors
 /// The value is larger.
 pub fn check_at_most(setting: &'static str, value: u32, most: u32) -> Result<u32, ConfigError> {
-    if value <= most {
-        Ok(value)
-    } else {
-        Err(invalid_setting(setting, &value, format!("must be at most {most}")))
-    }
+    if value <= most { Ok(value) } else { Err(invalid_setting(setting, &value, format!("must be at most {most}"))) }
 }
 
 /// Checks that a number is not 0.
@@ -248,11 +225,7 @@ pub fn check_at_most(setting: &'static str, value: u32, most: u32) -> Result<u32
 /// # Errors
 /// It is 0.
 pub fn check_nonzero(setting: &'static str, value: u32) -> Result<u32, ConfigError> {
-    if value >= 1 {
-        Ok(value)
-    } else {
-        Err(invalid_setting(setting, &value, "must be at least 1"))
-    }
+    if value >= 1 { Ok(value) } else { Err(invalid_setting(setting, &value, "must be at least 1")) }
 }
 
 /// Checks a log filter.

@@ -45,22 +45,12 @@ pub struct CommonSettings {
 
     /// Folders and files of this machine that containers may mount: exactly these paths, not paths below them. `:ro` allows only reading.
     /// Also `any` or `none`. Default: `any` in a cluster where `containers` is `auto` by default, otherwise `none`.
-    #[arg(
-        long,
-        env = "SCHED_CONTAINER_PATHS",
-        value_name = "PATH[:ro],…",
-        value_delimiter = ','
-    )]
+    #[arg(long, env = "SCHED_CONTAINER_PATHS", value_name = "PATH[:ro],…", value_delimiter = ',')]
     pub container_paths: Option<Vec<String>>,
 
     /// Rights that containers may ask for: `host-network`, `privileged`; `any` or `none`. Default: `any` in a cluster where `containers` is
     /// `auto` by default, otherwise `none`.
-    #[arg(
-        long,
-        env = "SCHED_CONTAINER_PRIVILEGES",
-        value_name = "RIGHT,…",
-        value_delimiter = ','
-    )]
+    #[arg(long, env = "SCHED_CONTAINER_PRIVILEGES", value_name = "RIGHT,…", value_delimiter = ',')]
     pub container_privileges: Option<Vec<String>>,
 
     /// Kubernetes namespaces in which tasks may run Jobs, with the kubeconfig or the service account of this worker; `any` or `none`.

@@ -95,11 +95,7 @@ impl MailConfig {
             return Err(invalid_setting("smtp_user", &self.user, problem));
         }
         if !self.password_file.as_os_str().is_empty() {
-            return Err(invalid_setting(
-                "smtp_password_file",
-                &self.password_file.display(),
-                problem,
-            ));
+            return Err(invalid_setting("smtp_password_file", &self.password_file.display(), problem));
         }
         if !self.ca.as_os_str().is_empty() {
             return Err(invalid_setting("smtp_ca", &self.ca.display(), problem));
@@ -117,9 +113,7 @@ impl MailConfig {
             return Err(invalid_setting("smtp_ca", &file.display(), problem));
         }
         check_readable("smtp_ca", file)?;
-        read_certificates(file)
-            .map(drop)
-            .map_err(|e| invalid_setting("smtp_ca", &file.display(), e))
+        read_certificates(file).map(drop).map_err(|e| invalid_setting("smtp_ca", &file.display(), e))
     }
 
     fn check_login(&self) -> Result<(), ConfigError> {
@@ -148,11 +142,9 @@ fn check_readable(field: &'static str, file: &Path) -> Result<(), ConfigError> {
     match std::fs::File::open(file).and_then(|file| file.metadata()) {
         Ok(meta) if meta.is_file() => Ok(()),
         Ok(_) => Err(invalid_setting(field, &file.display(), "is no file")),
-        Err(e) => Err(invalid_setting(
-            field,
-            &file.display(),
-            format!("{e}; expected a file that this process can read"),
-        )),
+        Err(e) => {
+            Err(invalid_setting(field, &file.display(), format!("{e}; expected a file that this process can read")))
+        }
     }
 }
 

@@ -75,22 +75,13 @@ pub struct OwnerRules {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub containers: Option<EngineChoice>,
     /// Folders and files of this machine that containers may have, exactly these.
-    #[serde(
-        serialize_with = "serialize_optional_allow_list",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
     pub container_paths: Option<AllowList>,
     /// Rights that containers may ask for.
-    #[serde(
-        serialize_with = "serialize_optional_allow_list",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
     pub container_privileges: Option<AllowList>,
     /// Namespaces of Kubernetes in which Jobs may run.
-    #[serde(
-        serialize_with = "serialize_optional_allow_list",
-        skip_serializing_if = "Option::is_none"
-    )]
+    #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
     pub kubernetes: Option<AllowList>,
 }
 
@@ -172,11 +163,7 @@ impl OwnerRules {
             false => (EngineChoice::None, AllowList::from_names::<String>([])),
         };
         self.containers.get_or_insert(engine);
-        for list in [
-            &mut self.container_paths,
-            &mut self.container_privileges,
-            &mut self.kubernetes,
-        ] {
+        for list in [&mut self.container_paths, &mut self.container_privileges, &mut self.kubernetes] {
             list.get_or_insert_with(|| names.clone());
         }
         self
@@ -184,22 +171,14 @@ impl OwnerRules {
 
     /// Returns the queues of the runs that the worker can take.
     pub(crate) fn queues(&self) -> BTreeSet<String> {
-        let has_engine = self
-            .containers
-            .as_ref()
-            .is_some_and(|engine| *engine != EngineChoice::None);
-        let has_jobs = self
-            .kubernetes
-            .as_ref()
-            .is_some_and(|names| names.names().is_none_or(|names| !names.is_empty()));
+        let has_engine = self.containers.as_ref().is_some_and(|engine| *engine != EngineChoice::None);
+        let has_jobs =
+            self.kubernetes.as_ref().is_some_and(|names| names.names().is_none_or(|names| !names.is_empty()));
         let others = ["command", "http", "mail", "sample"];
         let kinds = [
             (CONTAINER_QUEUE, has_engine && self.allow_actions.allows("container")),
             (KUBERNETES_QUEUE, has_jobs && self.allow_actions.allows("kubernetes")),
-            (
-                ANY_QUEUE,
-                others.into_iter().any(|kind| self.allow_actions.allows(kind)),
-            ),
+            (ANY_QUEUE, others.into_iter().any(|kind| self.allow_actions.allows(kind))),
         ];
         let queues = kinds.into_iter().filter(|(_, is_served)| *is_served);
         queues.map(|(queue, _)| queue.to_owned()).collect()
@@ -249,9 +228,7 @@ impl OwnerRules {
                 Some(names) if names.is_empty() => " or any other".to_owned(),
                 _ => format!(", only {allowed}"),
             };
-            Err(format!(
-                "the owner of this worker does not allow the {what} {given:?}{others} ({flag})"
-            ))
+            Err(format!("the owner of this worker does not allow the {what} {given:?}{others} ({flag})"))
         };
         let kind = action.name();
         // The cluster's own work, on a node's worker, is not subject to the rules for tasks.
@@ -274,10 +251,8 @@ fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known:
     match names.find(|name| !known.contains(&name.as_str())) {
         None => Ok(()),
         Some(unknown) => {
-            let problem = format!(
-                "is not {what}; expected {}, {ALLOW_ANY_KEYWORD} or {ALLOW_NONE_KEYWORD}",
-                known.join(", ")
-            );
+            let problem =
+                format!("is not {what}; expected {}, {ALLOW_ANY_KEYWORD} or {ALLOW_NONE_KEYWORD}", known.join(", "));
             Err(invalid_setting(setting, unknown, problem))
         }
     }
@@ -337,10 +312,7 @@ mod tests {
     }
 
     fn command(user: Option<&str>) -> Action {
-        Action::Command(CommandAction {
-            user: user.map(str::to_owned),
-            ..CommandAction::default()
-        })
+        Action::Command(CommandAction { user: user.map(str::to_owned), ..CommandAction::default() })
     }
 
     #[test]
@@ -349,17 +321,9 @@ mod tests {
         for (rules, action, refusal) in [
             (rules("", ""), command(Some("www")), None),
             (rules("any", "none"), command(None), None),
-            (
-                rules("any", "none"),
-                command(Some("www")),
-                Some("user \"www\" or any other (--allow-users)"),
-            ),
+            (rules("any", "none"), command(Some("www")), Some("user \"www\" or any other (--allow-users)")),
             (rules("command, http", "www,db"), command(Some("db")), None),
-            (
-                rules("http", "any"),
-                command(None),
-                Some("action \"command\", only http (--allow-actions)"),
-            ),
+            (rules("http", "any"), command(None), Some("action \"command\", only http (--allow-actions)")),
             (rules("http", "any"), Action::Http(http), None),
             (rules("none", "any"), Action::Sample(sample), Some("or any other")),
         ] {
@@ -383,11 +347,7 @@ mod tests {
         ] {
             let mut rules = rules(actions, users);
             let found = rules.restrict_to_node(is_root, may_share_user).ok();
-            assert_eq!(
-                found.map(|()| rules.allow_actions.to_string()).as_deref(),
-                expected,
-                "{actions} {users}"
-            );
+            assert_eq!(found.map(|()| rules.allow_actions.to_string()).as_deref(), expected, "{actions} {users}");
         }
     }
 
@@ -405,20 +365,13 @@ mod tests {
             edit(&mut action);
             Action::Container(action)
         };
-        let volume = |source: &str, read_only| Volume {
-            source: source.to_owned(),
-            target: "/x".to_owned(),
-            read_only,
-        };
+        let volume = |source: &str, read_only| Volume { source: source.to_owned(), target: "/x".to_owned(), read_only };
         let plain = container(|_| {});
         let on_host = container(|action| action.network = Some("host".to_owned()));
         let privileged = container(|action| action.privileged = true);
         let with = |volume| {
             let volumes = vec![volume];
-            Action::Container(ContainerAction {
-                volumes,
-                ..ContainerAction::default()
-            })
+            Action::Container(ContainerAction { volumes, ..ContainerAction::default() })
         };
         let settings = CommonSettings {
             container_paths: list("/srv/backup,/etc/ssl:ro"),
@@ -445,10 +398,7 @@ mod tests {
         }
         assert!(!closed.allows_jobs_in("shop") && own.allows_jobs_in("shop"));
         assert_eq!(own.sole_kubernetes_namespace(), None);
-        assert_eq!(
-            (closed.containers, own.containers),
-            (Some(EngineChoice::None), Some(EngineChoice::Auto))
-        );
+        assert_eq!((closed.containers, own.containers), (Some(EngineChoice::None), Some(EngineChoice::Auto)));
     }
 
     #[test]
@@ -460,10 +410,7 @@ mod tests {
                 kubernetes: list(kubernetes),
                 ..CommonSettings::default()
             };
-            let queues = OwnerRules::resolve(settings)
-                .unwrap()
-                .with_cluster_defaults(false)
-                .queues();
+            let queues = OwnerRules::resolve(settings).unwrap().with_cluster_defaults(false).queues();
             queues.into_iter().collect::<Vec<_>>().join(" ")
         };
         assert_eq!(queues("any", "none", "none"), "@any");
@@ -481,14 +428,8 @@ mod tests {
                 settings_with(|settings| settings.allow_actions = list("http,queue")),
                 "expected command, container, http, kubernetes, mail, sample, any or none",
             ),
-            (
-                settings_with(|settings| settings.containers = Some("docker".to_owned())),
-                "/var/run/docker.sock",
-            ),
-            (
-                settings_with(|settings| settings.container_paths = list("srv")),
-                "not an absolute path",
-            ),
+            (settings_with(|settings| settings.containers = Some("docker".to_owned())), "/var/run/docker.sock"),
+            (settings_with(|settings| settings.container_paths = list("srv")), "not an absolute path"),
             (
                 settings_with(|settings| settings.container_privileges = list("root")),
                 "expected host-network, privileged, any or none",

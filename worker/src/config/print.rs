@@ -53,11 +53,7 @@ pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> S
     for arg in command.get_arguments().filter(|arg| !arg.is_hide_set()) {
         let key = arg.get_id().as_str();
         let Some(value) = values.get(key) else { continue };
-        let help = arg
-            .get_long_help()
-            .or(arg.get_help())
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        let help = arg.get_long_help().or(arg.get_help()).map(ToString::to_string).unwrap_or_default();
         text.push('\n');
         for line in help.lines().filter(|line| !line.trim().is_empty()) {
             let _ = writeln!(text, "# {line}");
@@ -72,11 +68,8 @@ pub fn to_documented_toml(command: &clap::Command, config: &impl Serialize) -> S
 
 /// Returns the variables with our prefix that match no argument of a command.
 pub fn find_unknown_variables(command: &clap::Command, names: impl Iterator<Item = String>) -> Vec<String> {
-    let known: Vec<String> = command
-        .get_arguments()
-        .filter_map(|arg| arg.get_env())
-        .map(|v| v.to_string_lossy().into_owned())
-        .collect();
+    let known: Vec<String> =
+        command.get_arguments().filter_map(|arg| arg.get_env()).map(|v| v.to_string_lossy().into_owned()).collect();
     let mut unknown: Vec<String> = names
         .filter(|name| name.starts_with("SCHED_") && !name.starts_with("SCHED_PARAM_"))
         .filter(|name| !known.contains(name) && !NON_SETTING_VARIABLES.contains(&name.as_str()))

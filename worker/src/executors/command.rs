@@ -102,13 +102,7 @@ impl CommandExecutor {
         outside: Arc<DetachedAttempts>,
         clock: WorkerClock,
     ) -> Self {
-        Self {
-            surroundings,
-            users: Arc::new(users),
-            supervision,
-            outside,
-            clock,
-        }
+        Self { surroundings, users: Arc::new(users), supervision, outside, clock }
     }
 
     async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
@@ -179,23 +173,16 @@ impl CommandExecutor {
     ) -> Outcome {
         let (errno, is_suspect) = match (&ended.end, ended.why) {
             (ProcessEnd::NotStarted(e), _) => (Errno::from_io_error(e), true),
-            (ProcessEnd::Exited(status), None) => (
-                None,
-                status
-                    .code()
-                    .is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code)),
-            ),
+            (ProcessEnd::Exited(status), None) => {
+                (None, status.code().is_some_and(|code| NOT_EXECUTED_EXIT_CODES.contains(&code)))
+            }
             _ => (None, false),
         };
         let mut outcome = Self::outcome_from_process_end(job, action, ended);
         let Some(Verdict::Failure { reason }) = outcome.verdict.as_mut().filter(|_| is_suspect) else {
             return outcome;
         };
-        let (program, path, plain) = (
-            action.argv.first().cloned(),
-            self.surroundings.path.clone(),
-            reason.clone(),
-        );
+        let (program, path, plain) = (action.argv.first().cloned(), self.surroundings.path.clone(), reason.clone());
         let inspect = move || {
             let (program, dir) = (program?, context.dirs.last().or(context.entry.as_ref())?);
             let place = StartPlace { dir, path: &path };
@@ -231,10 +218,7 @@ impl CommandExecutor {
                 outcome_from_status(status, &action.success_codes, &action.limits.unwrap_or_default())
             }
         };
-        Outcome {
-            usage: ended.usage,
-            ..outcome
-        }
+        Outcome { usage: ended.usage, ..outcome }
     }
 
     /// Runs the process to its end. Returns `None` if it was told to end before its turn to start.
@@ -259,10 +243,7 @@ impl CommandExecutor {
             };
             let (birth, pipe) = birth()?;
             let record = self.outside.encode(job, "", StartTime::now(&self.clock));
-            let ended = match supervision
-                .start(job, birth, (&file, &record), leave, requests > 1)
-                .await
-            {
+            let ended = match supervision.start(job, birth, (&file, &record), leave, requests > 1).await {
                 Ok(process) => monitor_process(supervision, process, pipe, stop, output).await,
                 Err(e) => ProcessEnd::NotStarted(e).into(),
             };
@@ -340,12 +321,7 @@ impl CommandExecutor {
             ("LOGNAME".into(), place.name.clone()),
         ];
         // A session has the system's own.
-        all.extend(
-            place
-                .login
-                .is_none()
-                .then(|| ("LANG".into(), self.surroundings.lang.clone())),
-        );
+        all.extend(place.login.is_none().then(|| ("LANG".into(), self.surroundings.lang.clone())));
         let owned = |(name, value): (String, String)| (name.into(), value.into());
         all.extend(trace_variable(job).map(owned));
         all.extend(env.clone().into_iter().map(owned));
@@ -367,11 +343,7 @@ impl CommandExecutor {
 }
 
 fn to_supervisor_limits(limits: ProcessLimits) -> pre_exec::Limits {
-    pre_exec::Limits {
-        cpu_s: limits.cpu_s,
-        memory_bytes: limits.memory_bytes,
-        files: limits.files,
-    }
+    pre_exec::Limits { cpu_s: limits.cpu_s, memory_bytes: limits.memory_bytes, files: limits.files }
 }
 
 /// Returns the input as a file in memory. A pipe would end early if the worker ended before the process has read all of it.
@@ -418,13 +390,8 @@ fn spawn_process_group(birth: ProcessLaunch) -> io::Result<ProcessGroup> {
     command.args(args).env_clear().envs(birth.env);
     let input = birth.stdin.map_or_else(Stdio::null, Stdio::from);
     command.stdin(input).stdout(birth.output).stderr(errors);
-    let birth = pre_exec::PreExec::new(
-        birth.entry.as_deref(),
-        &birth.dirs,
-        birth.user.as_ref(),
-        birth.umask,
-        birth.limits,
-    )?;
+    let birth =
+        pre_exec::PreExec::new(birth.entry.as_deref(), &birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
     pre_exec::set_pre_exec(command.as_std_mut(), birth);
     ProcessGroup::spawn(&mut command)
 }
@@ -454,11 +421,7 @@ pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
         identity.push(("SCHED_AFTER_SCHEDULED_AT".to_owned(), job.scheduled_at.to_string()));
     }
     identity.extend(job.worker.clone().map(|name| ("SCHED_WORKER".to_owned(), name)));
-    identity.extend(
-        job.params
-            .iter()
-            .map(|(name, value)| (format!("SCHED_PARAM_{name}"), value.clone())),
-    );
+    identity.extend(job.params.iter().map(|(name, value)| (format!("SCHED_PARAM_{name}"), value.clone())));
     identity
 }
 

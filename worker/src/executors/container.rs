@@ -84,23 +84,13 @@ impl ContainerExecutor {
         grace: Duration,
         clock: WorkerClock,
     ) -> Self {
-        Self {
-            engine,
-            outside,
-            supervision,
-            cluster,
-            grace,
-            clock,
-        }
+        Self { engine, outside, supervision, cluster, grace, clock }
     }
 
     /// Removes the container of an attempt whose end is recorded.
     pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
         let engine = self.connect_engine().map_err(describe_engine_error)?;
-        engine
-            .remove(&container_name(&record.cluster, &record.job))
-            .await
-            .map_err(describe_engine_error)
+        engine.remove(&container_name(&record.cluster, &record.job)).await.map_err(describe_engine_error)
     }
 
     /// Connects to the engine that the worker's owner has chosen.
@@ -119,9 +109,9 @@ impl ContainerExecutor {
                 let silent = || EngineError::Silent("neither Docker nor Podman accepts connections".to_owned());
                 Engine::connect(&sockets.into_iter().find(answers).ok_or_else(silent)?)
             }
-            EngineChoice::None => Err(EngineError::Absent(
-                "this worker runs no containers; start it with --containers auto",
-            )),
+            EngineChoice::None => {
+                Err(EngineError::Absent("this worker runs no containers; start it with --containers auto"))
+            }
         }
     }
 
@@ -132,9 +122,7 @@ impl ContainerExecutor {
                 Ok(engine) => return Ok(engine),
                 Err(problem) => problem,
             };
-            let is_stopped = timeout(POLL_INTERVAL, stop.wait_for_urgency(StopUrgency::Terminate))
-                .await
-                .is_ok();
+            let is_stopped = timeout(POLL_INTERVAL, stop.wait_for_urgency(StopUrgency::Terminate)).await.is_ok();
             if self.supervision.as_ref().is_some_and(|all| all.should_detach(stop)) {
                 return Err(Outcome::detached());
             }
@@ -368,9 +356,7 @@ async fn start(
         let removed = engine.remove(&id).await;
         removed.map_err(|problem| kill_failed_outcome(&describe_engine_error(problem)))?;
         if job.delivery == DeliveryGuarantee::AtMostOnce {
-            return Err(Outcome::lost(
-                "the engine did not say whether the container has started",
-            ));
+            return Err(Outcome::lost("the engine did not say whether the container has started"));
         }
     }
     Err(Outcome::snooze(
@@ -430,9 +416,7 @@ fn not_started_outcome(problem: EngineError) -> Outcome {
 
 /// Returns the outcome when a container may run beside a later attempt.
 fn kill_failed_outcome(why: &str) -> Outcome {
-    Outcome::lost(format!(
-        "the container may still run, because it could not be killed: {why}"
-    ))
+    Outcome::lost(format!("the container may still run, because it could not be killed: {why}"))
 }
 
 async fn ensure_image(engine: &Engine, action: &ContainerAction) -> Result<(), Outcome> {
@@ -447,10 +431,7 @@ async fn ensure_image(engine: &Engine, action: &ContainerAction) -> Result<(), O
     }
     let pulled = engine.pull(image).await;
     pulled.map_err(|problem| {
-        Outcome::failure(format!(
-            "the image {image} cannot be pulled: {}",
-            describe_engine_error(problem)
-        ))
+        Outcome::failure(format!("the image {image} cannot be pulled: {}", describe_engine_error(problem)))
     })
 }
 
@@ -465,12 +446,7 @@ async fn find_adopted_container(
     let found = loop {
         match engine.inspect(name).await {
             // The worker may have asked for it just before its end.
-            Ok(
-                None
-                | Some(ContainerInfo {
-                    state: State::Created, ..
-                }),
-            ) if Instant::now() < give_up => {}
+            Ok(None | Some(ContainerInfo { state: State::Created, .. })) if Instant::now() < give_up => {}
             Ok(found) => break found,
             // It may be restarting, too.
             Err(_) => {}
@@ -502,17 +478,11 @@ fn build_create_body(job: &Job, action: &ContainerAction, cluster: &str) -> Resu
     let labels = LABELS.map(str::to_owned).into_iter().zip(values).collect();
     let limits = action.limits.unwrap_or_default();
     let log_options = LOG_OPTIONS.map(|(name, value)| (name.to_owned(), value.to_owned()));
-    let log_config = HostConfigLogConfig {
-        typ: Some("json-file".to_owned()),
-        config: Some(HashMap::from(log_options)),
-    };
+    let log_config =
+        HostConfigLogConfig { typ: Some("json-file".to_owned()), config: Some(HashMap::from(log_options)) };
     let host_config = HostConfig {
         binds: Some(
-            action
-                .volumes
-                .iter()
-                .map(|volume| format_bind_mount(volume, &job.namespace))
-                .collect::<Result<_, _>>()?,
+            action.volumes.iter().map(|volume| format_bind_mount(volume, &job.namespace)).collect::<Result<_, _>>()?,
         ),
         memory: limits.memory_bytes.and_then(|bytes| i64::try_from(bytes).ok()),
         nano_cpus: limits.millicpus.map(|thousandths| i64::from(thousandths) * 1_000_000),
@@ -546,9 +516,7 @@ fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &P
         binds.push(bind(INPUTS_FOLDER, "ro"));
     }
     for (name, path) in path_variables(job, Path::new(RESULTS_MOUNT)) {
-        body.env
-            .get_or_insert_default()
-            .push(format!("{name}={}", path.display()));
+        body.env.get_or_insert_default().push(format!("{name}={}", path.display()));
     }
 }
 
@@ -573,12 +541,8 @@ fn environment(job: &Job, action: &ContainerAction) -> Result<Vec<String>, Strin
     for (name, secret) in &action.secret_env {
         let value = String::from_utf8(secrets::resolve_secret_ref(secret, &job.secrets)?);
         let value = value.ok().filter(|value| !value.contains('\0'));
-        let value = value.ok_or_else(|| {
-            format!(
-                "secret {:?} is not a text, and a container gets only texts",
-                secret.name
-            )
-        })?;
+        let value =
+            value.ok_or_else(|| format!("secret {:?} is not a text, and a container gets only texts", secret.name))?;
         all.push((name.clone(), value));
     }
     all.extend(run_identity_env_vars(job));

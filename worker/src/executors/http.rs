@@ -90,13 +90,7 @@ impl HttpExecutor {
         let outcome = outcome_from_response(job, &response, &action.success_statuses, now);
         output.keep_head_for_report();
         let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
-        let body = read_body(
-            job,
-            &mut response,
-            output,
-            action.expect.is_some() || action.keep_result,
-        )
-        .await;
+        let body = read_body(job, &mut response, output, action.expect.is_some() || action.keep_result).await;
         match body {
             // The verdict stands by the status; only a success needs its whole answer to be one.
             _ if outcome.verdict != Outcome::success().verdict => outcome,
@@ -121,10 +115,7 @@ impl HttpExecutor {
 }
 
 fn success(action: &HttpAction, body: Vec<u8>) -> Outcome {
-    Outcome {
-        result: if action.keep_result { body } else { Vec::new() },
-        ..Outcome::success()
-    }
+    Outcome { result: if action.keep_result { body } else { Vec::new() }, ..Outcome::success() }
 }
 
 impl Executor for HttpExecutor {
@@ -150,9 +141,7 @@ impl Executor for HttpExecutor {
 
 fn request_timeout(action: &Action) -> Duration {
     match action {
-        Action::Http(HttpAction {
-            timeout_ms: Some(ms), ..
-        }) => Duration::from_millis(*ms),
+        Action::Http(HttpAction { timeout_ms: Some(ms), .. }) => Duration::from_millis(*ms),
         _ => TIMEOUT_DEFAULT,
     }
 }
@@ -160,8 +149,7 @@ fn request_timeout(action: &Action) -> Duration {
 /// Returns what a reason may say of an address.
 fn format_host_and_port(url: &Url) -> String {
     let name = url.host_str().unwrap_or_default();
-    url.port()
-        .map_or_else(|| name.to_owned(), |port| format!("{name}:{port}"))
+    url.port().map_or_else(|| name.to_owned(), |port| format!("{name}:{port}"))
 }
 
 fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str) -> Result<Request, String> {
@@ -169,16 +157,10 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
     let method = Method::from_bytes(method.as_bytes()).map_err(|_| format!("{method:?} is not an HTTP method"))?;
     let url = Url::parse(url).map_err(|e| format!("the task's URL is not an address: {e}"))?;
     if !matches!(url.scheme(), "http" | "https") {
-        return Err(format!(
-            "the task's URL begins with {}:, not with http: or https:",
-            url.scheme()
-        ));
+        return Err(format!("the task's URL begins with {}:, not with http: or https:", url.scheme()));
     }
     // The builder makes a header of a name and password in the address.
-    let mut request = client
-        .request(method, url)
-        .build()
-        .map_err(|e| format_error_chain(&e.without_url()))?;
+    let mut request = client.request(method, url).build().map_err(|e| format_error_chain(&e.without_url()))?;
     let identity = HeaderValue::try_from(identity).map_err(|e| e.to_string())?;
     request.headers_mut().insert(IDEMPOTENCY_KEY, identity);
     if let Some(trace) = job.trace {
@@ -186,13 +168,8 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         request.headers_mut().insert(TRACEPARENT, trace);
     }
     // Without it, any encoding would do.
-    request
-        .headers_mut()
-        .insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
-    let plain = action
-        .headers
-        .iter()
-        .map(|header| (&header.name, header.value.clone().into_bytes()));
+    request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
+    let plain = action.headers.iter().map(|header| (&header.name, header.value.clone().into_bytes()));
     let mut headers: Vec<(&String, Vec<u8>)> = plain.collect();
     for (name, secret) in &action.secret_headers {
         headers.push((name, secrets::resolve_secret_ref(secret, &job.secrets)?));
@@ -260,9 +237,7 @@ fn has_secrets(job: &Job) -> bool {
 fn check_expectations(action: &HttpAction, headers: &[(HeaderName, Vec<u8>)], body: &[u8]) -> Result<(), String> {
     for Header { name, value: pattern } in &action.expect_headers {
         let regex = compile_pattern(pattern)?;
-        let named = headers
-            .iter()
-            .filter(|(found, _)| found.as_str().eq_ignore_ascii_case(name));
+        let named = headers.iter().filter(|(found, _)| found.as_str().eq_ignore_ascii_case(name));
         let mut values = named.map(|(_, value)| value).peekable();
         let first = *values.peek().ok_or_else(|| format!("without header {name}"))?;
         if !values.any(|value| regex.is_match(value)) {
@@ -291,11 +266,7 @@ fn retry_after_ms(value: &str, now: Timestamp) -> Option<u64> {
         Ok(seconds) => seconds.saturating_mul(1000),
         Err(_) => u64::try_from(parse_http_date(value)?.millis_since(now)).unwrap_or(0),
     };
-    Some(if ms == 0 {
-        RETRY_AFTER_MS_DEFAULT
-    } else {
-        ms.min(RETRY_AFTER_MS_MAX)
-    })
+    Some(if ms == 0 { RETRY_AFTER_MS_DEFAULT } else { ms.min(RETRY_AFTER_MS_MAX) })
 }
 
 /// Reads a date in any of the three forms that HTTP has: today's, and two obsolete ones.
@@ -305,9 +276,7 @@ fn parse_http_date(text: &str) -> Option<Timestamp> {
         let civil = jiff::civil::DateTime::strptime(format, text).ok()?;
         Some(civil.to_zoned(jiff::tz::TimeZone::UTC).ok()?.timestamp())
     };
-    let at = today()
-        .or_else(|| former("%A, %d-%b-%y %H:%M:%S GMT"))
-        .or_else(|| former("%a %b %e %H:%M:%S %Y"))?;
+    let at = today().or_else(|| former("%A, %d-%b-%y %H:%M:%S GMT")).or_else(|| former("%a %b %e %H:%M:%S %Y"))?;
     Some(Timestamp::from_millis(at.as_millisecond()))
 }
 
@@ -318,10 +287,7 @@ async fn read_body(
     output: &mut OutputWriter,
     keep: bool,
 ) -> Result<Vec<u8>, String> {
-    let name = response
-        .headers()
-        .get(CONTENT_ENCODING)
-        .filter(|name| *name != "identity");
+    let name = response.headers().get(CONTENT_ENCODING).filter(|name| *name != "identity");
     let encoding = name.and_then(|name| Encoding::from_name(name.as_bytes()));
     if name.is_some() && encoding.is_none() && has_secrets(job) {
         let note = "the answer is left out, because secrets cannot be masked in its encoding";

@@ -62,12 +62,7 @@ pub struct KubernetesExecutor {
 
 impl KubernetesExecutor {
     pub(crate) fn new(rules: OwnerRules, cluster: watch::Receiver<String>) -> Self {
-        Self {
-            rules,
-            cluster,
-            connection: Connection::default(),
-            waits: watch::Sender::default(),
-        }
+        Self { rules, cluster, connection: Connection::default(), waits: watch::Sender::default() }
     }
 
     /// Returns a watch of the attempts that have waited for their pod. The worker reports it as their progress.
@@ -113,16 +108,9 @@ impl KubernetesExecutor {
 
     /// Returns the namespace of the Job, if the worker's owner allows it.
     async fn api_for_job_namespace(&self, template: &Value) -> Result<Api, String> {
-        let named = template["metadata"]["namespace"]
-            .as_str()
-            .or(self.rules.sole_kubernetes_namespace());
+        let named = template["metadata"]["namespace"].as_str().or(self.rules.sole_kubernetes_namespace());
         // Without a permission, nothing is looked up.
-        if self
-            .rules
-            .kubernetes
-            .as_ref()
-            .is_some_and(|names| names.names().is_some_and(|names| names.is_empty()))
-        {
+        if self.rules.kubernetes.as_ref().is_some_and(|names| names.names().is_some_and(|names| names.is_empty())) {
             return Err("this worker runs no Jobs; start it with --kubernetes NAMESPACE".to_owned());
         }
         let client = self.connection.client().await?;
@@ -170,9 +158,7 @@ impl KubernetesExecutor {
             sleep(POLL_INTERVAL).await;
         };
         if !template::labels_match(&cluster, job, &found) {
-            return Err(Outcome::failure(format!(
-                "there is another Job with the name {name}; delete it"
-            )));
+            return Err(Outcome::failure(format!("there is another Job with the name {name}; delete it")));
         }
         if job.delivery == DeliveryGuarantee::AtMostOnce && found["spec"]["podReplacementPolicy"] != "Failed" {
             // Whatever comes of it: without the field, a second pod could follow.
@@ -188,10 +174,9 @@ impl KubernetesExecutor {
         if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
         }
-        let (Ok(api), Ok(cluster)) = (
-            self.api_for_job_namespace(template).await,
-            wait_for_cluster_id(&self.cluster).await,
-        ) else {
+        let (Ok(api), Ok(cluster)) =
+            (self.api_for_job_namespace(template).await, wait_for_cluster_id(&self.cluster).await)
+        else {
             return Outcome::stopped();
         };
         delete(&api, &template::job_name(&cluster, job), Outcome::stopped()).await
@@ -298,20 +283,16 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     if end["type"] == "Complete" {
         return with_code(Outcome::success());
     }
-    let is_late = [&end["reason"], &status["reason"]]
-        .iter()
-        .any(|reason| **reason == "DeadlineExceeded");
+    let is_late = [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
     // Otherwise, it is a limit of the template.
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
         return with_code(Outcome::stopped_with_cause(StopCause::TimeLimit(limit)));
     }
     // The pod says more than the Job, whose limit of retries is not the user's.
     let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
-    with_code(Outcome::failure(reason.unwrap_or_else(|| {
-        match end["reason"] == "BackoffLimitExceeded" {
-            true => "its pod was deleted or evicted".to_owned(),
-            false => pod::format_reason(end),
-        }
+    with_code(Outcome::failure(reason.unwrap_or_else(|| match end["reason"] == "BackoffLimitExceeded" {
+        true => "its pod was deleted or evicted".to_owned(),
+        false => pod::format_reason(end),
     })))
 }
 
@@ -333,40 +314,21 @@ mod tests {
         let unlimited = job(1, command(&["x"]));
         for (pod, reason, code) in [
             (Value::Null, "its pod was deleted or evicted", None),
-            (
-                with(json!({ "exitCode": 3, "reason": "Error" })),
-                "exit code 3",
-                Some(3),
-            ),
-            (
-                with(json!({ "exitCode": 137, "reason": "OOMKilled" })),
-                "exit code 137, OOMKilled",
-                Some(137),
-            ),
-            (
-                json!({ "status": { "reason": "Evicted", "message": "low on memory" } }),
-                "Evicted: low on memory",
-                None,
-            ),
+            (with(json!({ "exitCode": 3, "reason": "Error" })), "exit code 3", Some(3)),
+            (with(json!({ "exitCode": 137, "reason": "OOMKilled" })), "exit code 137, OOMKilled", Some(137)),
+            (json!({ "status": { "reason": "Evicted", "message": "low on memory" } }), "Evicted: low on memory", None),
         ] {
             let outcome = outcome_from_job_end(&failed, &pod, &unlimited);
             assert_eq!(outcome.verdict, Some(failure(reason)));
             assert_eq!(outcome.exit_code, code);
         }
         let late = json!({ "status": { "reason": "DeadlineExceeded", "message": "too long" } });
-        let limited = Job {
-            time_limit: Some(Duration::from_secs(9)),
-            ..job(1, command(&["x"]))
-        };
+        let limited = Job { time_limit: Some(Duration::from_secs(9)), ..job(1, command(&["x"])) };
         assert_eq!(
             outcome_from_job_end(&failed, &late, &limited).cause,
             Some(StopCause::TimeLimit(Duration::from_secs(9)))
         );
-        assert_eq!(
-            outcome_from_job_end(&failed, &late, &unlimited).cause,
-            None,
-            "a limit of the template"
-        );
+        assert_eq!(outcome_from_job_end(&failed, &late, &unlimited).cause, None, "a limit of the template");
         let done = outcome_from_job_end(&json!({ "type": "Complete" }), &Value::Null, &unlimited);
         assert_eq!(done.verdict, Some(Verdict::Success));
     }

@@ -93,21 +93,13 @@ pub struct MailOptions {
 
 impl fmt::Debug for MailOptions {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MailOptions")
-            .field("relay", &self.relay)
-            .field("from", &self.from)
-            .finish_non_exhaustive()
+        f.debug_struct("MailOptions").field("relay", &self.relay).field("from", &self.from).finish_non_exhaustive()
     }
 }
 
 impl Default for MailOptions {
     fn default() -> Self {
-        Self {
-            relay: None,
-            from: None,
-            timeout: TIMEOUT_DEFAULT,
-            cluster: Arc::new(String::new),
-        }
+        Self { relay: None, from: None, timeout: TIMEOUT_DEFAULT, cluster: Arc::new(String::new) }
     }
 }
 
@@ -178,14 +170,7 @@ impl MailExecutor {
     }
 
     fn build_message(&self, mail: &Action, id: &str) -> Result<Message, String> {
-        let Action::Mail(MailAction {
-            from,
-            to,
-            cc,
-            subject,
-            text,
-        }) = mail
-        else {
+        let Action::Mail(MailAction { from, to, cc, subject, text }) = mail else {
             return Err(format!("not a mail: {}", mail.name()));
         };
         let from = from.as_ref().or(self.options.from.as_ref()).ok_or(
@@ -198,10 +183,7 @@ impl MailExecutor {
             .from(mailbox(from)?)
             .subject(subject.as_str())
             // Keeps answering machines from answering.
-            .raw_header(HeaderValue::new(
-                HeaderName::new_from_ascii_str("Auto-Submitted"),
-                "auto-generated".to_owned(),
-            ))
+            .raw_header(HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned()))
             .header(ContentType::TEXT_PLAIN);
         for address in to {
             message = message.to(mailbox(address)?);
@@ -253,9 +235,7 @@ struct DeliveredRecipients {
 
 impl DeliveredRecipients {
     fn decode(result: &[u8]) -> Vec<String> {
-        serde_json::from_slice(result)
-            .unwrap_or_else(|_| Self::default())
-            .delivered
+        serde_json::from_slice(result).unwrap_or_else(|_| Self::default()).delivered
     }
 
     /// Addresses for which there is no room are left out, and get the mail again: a hundred of 160 bytes fit.
@@ -277,9 +257,7 @@ pub fn message_id(name: &str, cluster: &str) -> String {
 }
 
 fn mailbox(address: &str) -> Result<Mailbox, String> {
-    let address = address
-        .parse()
-        .map_err(|e| format!("{address:?} is not a mail address: {e}"))?;
+    let address = address.parse().map_err(|e| format!("{address:?} is not a mail address: {e}"))?;
     Ok(Mailbox::new(None, address))
 }
 
@@ -291,13 +269,9 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
             let ca = read_certificates(file).map_err(|e| format!("smtp_ca {}: {e}", file.display()))?;
             builder = builder.add_root_certificate(ca);
         }
-        builder.build().map_err(|e| {
-            format!(
-                "TLS with the relay {} cannot be set up: {}",
-                relay.host,
-                format_error_chain(&e)
-            )
-        })
+        builder
+            .build()
+            .map_err(|e| format!("TLS with the relay {} cannot be set up: {}", relay.host, format_error_chain(&e)))
     };
     let tls = match relay.tls {
         SmtpTls::None => None,
@@ -312,17 +286,10 @@ async fn connect(relay: &Relay, timeout: Duration) -> Result<AsyncSmtpConnection
         }
         None => None,
     };
-    let (first, later) = if relay.tls == SmtpTls::Tls {
-        (tls, None)
-    } else {
-        (None, tls)
-    };
+    let (first, later) = if relay.tls == SmtpTls::Tls { (tls, None) } else { (None, tls) };
     let connected = async {
         // Strict relays refuse a client that greets as `localhost` or `[127.0.0.1]`.
-        let (to, name) = (
-            (relay.host.as_str(), relay.port),
-            ClientId::Domain(crate::standalone::hostname()),
-        );
+        let (to, name) = ((relay.host.as_str(), relay.port), ClientId::Domain(crate::standalone::hostname()));
         let mut connection = AsyncSmtpConnection::connect_tokio1(to, Some(timeout), &name, first, None).await?;
         if let Some(tls) = later {
             connection.starttls(tls, &name).await?;
@@ -347,9 +314,7 @@ pub(crate) fn read_certificates(file: &Path) -> Result<Certificate, String> {
     let begins = b"-----BEGIN CERTIFICATE-----";
     if !pem.windows(begins.len()).any(|bytes| bytes == begins) {
         let begins = String::from_utf8_lossy(begins);
-        return Err(format!(
-            "holds no certificate; expected PEM, which begins with {begins}"
-        ));
+        return Err(format!("holds no certificate; expected PEM, which begins with {begins}"));
     }
     Certificate::from_pem(&pem).map_err(|e| format!("holds what is no certificate: {}", format_error_chain(&e)))
 }
@@ -370,9 +335,7 @@ async fn send_message(
     message: &[u8],
     delivered: &mut Vec<String>,
 ) -> Result<(Option<Response>, Vec<(Address, smtp::Error)>), smtp::Error> {
-    connection
-        .command(Mail::new(envelope.from().cloned(), Vec::new()))
-        .await?;
+    connection.command(Mail::new(envelope.from().cloned(), Vec::new())).await?;
     let (mut accepted, mut refused) = (Vec::new(), Vec::new());
     for to in envelope.to() {
         let address = to.to_string();
@@ -398,10 +361,7 @@ async fn send_message(
 
 /// The outcome when the relay refused some recipients, or all.
 fn refused_recipients_outcome(relay: &Relay, refused: &[(Address, smtp::Error)], others_have_it: bool) -> Outcome {
-    let named: Vec<_> = refused
-        .iter()
-        .map(|(to, error)| format!("{to} ({})", format_error_chain(error)))
-        .collect();
+    let named: Vec<_> = refused.iter().map(|(to, error)| format!("{to} ({})", format_error_chain(error))).collect();
     let others = if others_have_it { "; the others have it" } else { "" };
     let errors: Vec<_> = refused.iter().map(|(_, error)| error).collect();
     undelivered_outcome(relay, &format!(" for {}{others}", named.join(", ")), &errors)

@@ -111,18 +111,12 @@ impl Outcome {
 
     /// It continues without this worker.
     pub fn detached() -> Self {
-        Self {
-            is_detached: true,
-            ..Self::stopped()
-        }
+        Self { is_detached: true, ..Self::stopped() }
     }
 
     /// It was ended by its supervisor.
     pub fn stopped_with_cause(cause: StopCause) -> Self {
-        Self {
-            cause: Some(cause),
-            ..Self::stopped()
-        }
+        Self { cause: Some(cause), ..Self::stopped() }
     }
 
     /// The same with an exit code.

@@ -28,15 +28,7 @@ pub(super) struct StartPlace<'a> {
 
 /// Returns the outcome of a run whose program was not started.
 pub(super) fn outcome_from_start_error(program: &str, error: &io::Error) -> Outcome {
-    let passing = [
-        Errno::AGAIN,
-        Errno::NOMEM,
-        Errno::MFILE,
-        Errno::NFILE,
-        Errno::TXTBSY,
-        Errno::NOSPC,
-        Errno::DQUOT,
-    ];
+    let passing = [Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::TXTBSY, Errno::NOSPC, Errno::DQUOT];
     match Errno::from_io_error(error) {
         // Its supervisor's word. Nothing was tried that could have failed.
         Some(Errno::TIME) => {
@@ -79,9 +71,9 @@ pub(super) fn explain_start_error(
         (Errno::NOENT, None) => Some(format!("there is no program {program:?} on this worker")),
         (Errno::NOENT, Some(file)) => Some(describe_missing_interpreter(program, &file)),
         (Errno::ACCESS, Some(file)) if file.is_dir() => Some(format!("{program:?} cannot be started: it is a folder")),
-        (Errno::ACCESS, Some(file)) if !is_executable(&file) => Some(format!(
-            "{program:?} cannot be started: chmod +x makes a file a program"
-        )),
+        (Errno::ACCESS, Some(file)) if !is_executable(&file) => {
+            Some(format!("{program:?} cannot be started: chmod +x makes a file a program"))
+        }
         (Errno::ACCESS, Some(_)) => Some(format!(
             "{program:?} cannot be started: the task's user may not run it, or not enter its folder or the working directory {}",
             dir.display()
@@ -124,9 +116,7 @@ fn open_regular(path: &Path) -> io::Result<File> {
 pub(super) fn crlf_shebang_hint(program: &str, place: StartPlace<'_>) -> Option<String> {
     let line = read_shebang(&find_program(program, place.dir, place.path)?)?;
     let line = line.strip_suffix('\r')?;
-    Some(format!(
-        "the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes such ends"
-    ))
+    Some(format!("the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes such ends"))
 }
 
 /// The file is there, so what is missing is what runs it.
@@ -167,15 +157,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("script"), "#!/bin/sh\r\nexit 2\r\n").unwrap();
         mknodat(CWD, dir.path().join("pipe"), FileType::Fifo, Mode::RWXU, 0).unwrap();
-        let line = |program| {
-            crlf_shebang_hint(
-                program,
-                StartPlace {
-                    dir: dir.path(),
-                    path: OsStr::new(""),
-                },
-            )
-        };
+        let line = |program| crlf_shebang_hint(program, StartPlace { dir: dir.path(), path: OsStr::new("") });
         assert!(line("./script").is_some());
         assert_eq!(line("./pipe"), None);
     }

@@ -41,12 +41,7 @@ impl ProcessGroup {
         if let Err(e) = &ended {
             tracing::debug!(error = %e, "no pidfd; the end of a process is seen by reaping it");
         }
-        Ok(Self {
-            child,
-            group,
-            ended: ended.ok(),
-            reaped: false,
-        })
+        Ok(Self { child, group, ended: ended.ok(), reaped: false })
     }
 
     /// Waits until the process has ended. Forgetting the wait loses nothing.

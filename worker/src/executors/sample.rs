@@ -30,11 +30,7 @@ impl Executor for SampleExecutor {
                     () = stop.wait_for_urgency(StopUrgency::Terminate) => return Outcome::stopped(),
                 }
             }
-            if sample.succeed {
-                Outcome::success()
-            } else {
-                Outcome::failure("told to fail")
-            }
+            if sample.succeed { Outcome::success() } else { Outcome::failure("told to fail") }
         }
         .boxed()
     }

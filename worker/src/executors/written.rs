@@ -34,9 +34,8 @@ mod tests {
         let mut written = WrittenOffsets::default();
         let mut read = |parts: &[(usize, &str)]| {
             let mut seen = [0; OUTPUT_STREAM_COUNT];
-            let new = parts
-                .iter()
-                .map(|(stream, part)| written.skip_written(*stream, &mut seen, part.as_bytes()).to_vec());
+            let new =
+                parts.iter().map(|(stream, part)| written.skip_written(*stream, &mut seen, part.as_bytes()).to_vec());
             String::from_utf8(new.flatten().collect()).unwrap()
         };
         assert_eq!(read(&[(0, "one\n"), (1, "bad\n"), (0, "tw")]), "one\nbad\ntw");

@@ -32,10 +32,7 @@ impl JournalFile {
     /// Opens the journal of a folder, or makes one: the first time, or when the file was copied here.
     pub(super) fn open(dir: &Path, sync: SyncFn) -> Result<Self, JournalError> {
         let path = dir.join(FILE_NAME);
-        let io = |source| JournalError::Io {
-            path: path.clone(),
-            source,
-        };
+        let io = |source| JournalError::Io { path: path.clone(), source };
         let bytes = match fs::read(&path) {
             Ok(bytes) => bytes,
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Self::create(dir, sync).map_err(io),
@@ -57,15 +54,8 @@ impl JournalFile {
             tracing::warn!(path = %path.display(), end, torn, "the journal's last block was not written to its end, and is cut off");
             file.set_len(end).and_then(|()| sync(&file)).map_err(io)?;
         }
-        let mut book = JournalState {
-            forgotten: contents.head.forgotten,
-            ..JournalState::default()
-        };
-        contents
-            .carried
-            .iter()
-            .chain(&contents.records)
-            .for_each(|record| book.apply(record));
+        let mut book = JournalState { forgotten: contents.head.forgotten, ..JournalState::default() };
+        contents.carried.iter().chain(&contents.records).for_each(|record| book.apply(record));
         Ok(Self {
             dir: dir.to_owned(),
             sync,
@@ -80,10 +70,7 @@ impl JournalFile {
 
     fn create(dir: &Path, sync: SyncFn) -> io::Result<Self> {
         let journal: u128 = rand::random();
-        let position = JournalPosition {
-            length: 0,
-            head: [0; 16],
-        };
+        let position = JournalPosition { length: 0, head: [0; 16] };
         let book = JournalState::default();
         let (file, bytes) = write_new(dir, &sync, journal, position, &book)?;
         Ok(Self {
@@ -100,11 +87,7 @@ impl JournalFile {
 
     /// Returns what the leader is told about it.
     pub(super) fn state(&self) -> JournalInfo {
-        JournalInfo {
-            id: self.journal,
-            position: Some(self.position),
-            openings: self.book.openings.clone(),
-        }
+        JournalInfo { id: self.journal, position: Some(self.position), openings: self.book.openings.clone() }
     }
 
     /// Begins a journal of another worker in place of this one, which is kept under another name.
@@ -120,11 +103,7 @@ impl JournalFile {
         for records in split_into_blocks(records.into_iter()) {
             let position = extend_chain(self.position, &records);
             records.iter().for_each(|record| self.book.apply(record));
-            let block = Block::Records {
-                length: self.position.length,
-                head: self.position.head,
-                records,
-            };
+            let block = Block::Records { length: self.position.length, head: self.position.head, records };
             let bytes = block.encode();
             self.file.write_all(&bytes)?;
             (self.sync)(&self.file)?;
@@ -160,9 +139,8 @@ fn write_new(
         _ => {}
     }
     let mut file = OpenOptions::new().append(true).create_new(true).open(&new)?;
-    let carried: Vec<Vec<u8>> = split_into_blocks(book.records_to_carry_over())
-        .map(|records| Block::Carried(records).encode())
-        .collect();
+    let carried: Vec<Vec<u8>> =
+        split_into_blocks(book.records_to_carry_over()).map(|records| Block::Carried(records).encode()).collect();
     let head = Block::Head(FileHeader {
         journal,
         inode: file.metadata()?.ino(),

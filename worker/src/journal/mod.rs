@@ -83,10 +83,7 @@ pub(crate) struct JournalOptions {
 
 impl Default for JournalOptions {
     fn default() -> Self {
-        Self {
-            sync: Arc::new(File::sync_data),
-            inline: false,
-        }
+        Self { sync: Arc::new(File::sync_data), inline: false }
     }
 }
 
@@ -114,23 +111,14 @@ impl Journal {
         let lock = lock(dir)?;
         let mut file = JournalFile::open(dir, options.sync)?;
         let recovered = file.book.to_recovered_state(at);
-        let io = |source| JournalError::Io {
-            path: dir.to_owned(),
-            source,
-        };
+        let io = |source| JournalError::Io { path: dir.to_owned(), source };
         // Also shows whether it can be written.
         let number = rand::random();
         file.append(vec![Record::Opening { number }]).map_err(io)?;
         let (tx, events) = mpsc::unbounded_channel();
         let state = file.state();
         let writer = Writer::start(file, tx, options.inline).map_err(io)?;
-        let journal = Self {
-            writer,
-            events,
-            state,
-            failed: None,
-            _lock: lock,
-        };
+        let journal = Self { writer, events, state, failed: None, _lock: lock };
         Ok((journal, recovered))
     }
 
@@ -197,16 +185,8 @@ impl Journal {
 /// Locks the journal of a folder against other processes, until the file is closed everywhere.
 fn lock(dir: &Path) -> Result<File, JournalError> {
     let path = dir.join(LOCK_FILE);
-    let io = |source| JournalError::Io {
-        path: path.clone(),
-        source,
-    };
-    let file = OpenOptions::new()
-        .create(true)
-        .truncate(false)
-        .write(true)
-        .open(&path)
-        .map_err(io)?;
+    let io = |source| JournalError::Io { path: path.clone(), source };
+    let file = OpenOptions::new().create(true).truncate(false).write(true).open(&path).map_err(io)?;
     match file.try_lock() {
         Ok(()) => return Ok(file),
         Err(TryLockError::Error(e)) => return Err(io(e)),

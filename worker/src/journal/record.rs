@@ -40,11 +40,7 @@ pub(super) enum Block {
     /// What a file takes over from the one before it; not counted again.
     Carried(Vec<Record>),
     /// New records, after those that the chain had then.
-    Records {
-        length: u64,
-        head: [u8; 16],
-        records: Vec<Record>,
-    },
+    Records { length: u64, head: [u8; 16], records: Vec<Record> },
 }
 
 /// The beginning of a file.
@@ -85,9 +81,7 @@ impl Block {
         }
         let length = usize::try_from(number(4)).unwrap_or(usize::MAX);
         if length > BLOCK_BYTES_MAX {
-            return Err(format!(
-                "says that it has {length} bytes, and at most {BLOCK_BYTES_MAX} are written"
-            ));
+            return Err(format!("says that it has {length} bytes, and at most {BLOCK_BYTES_MAX} are written"));
         }
         let envelope = bytes.get(HEADER_BYTES..HEADER_BYTES + length).ok_or("is cut short")?;
         let block = codec::decode(Kind::JournalBlock, envelope).map_err(|e| e.to_string())?;
@@ -108,10 +102,8 @@ fn chain_hash(head: [u8; 16], record: &Record) -> [u8; 16] {
 /// Returns where a chain ends once records are added to it.
 pub fn extend_chain(mut position: JournalPosition, records: &[Record]) -> JournalPosition {
     for record in records {
-        position = JournalPosition {
-            length: position.length.saturating_add(1),
-            head: chain_hash(position.head, record),
-        };
+        position =
+            JournalPosition { length: position.length.saturating_add(1), head: chain_hash(position.head, record) };
     }
     position
 }
@@ -147,18 +139,12 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
                 at += size;
             }
             Ok(_) => {
-                return Err(damaged(
-                    at,
-                    "a block of another kind where carried records are expected",
-                ));
+                return Err(damaged(at, "a block of another kind where carried records are expected"));
             }
             Err(problem) => return Err(damaged(at, &format!("a block {problem}"))),
         }
     }
-    let mut position = JournalPosition {
-        length: head.length,
-        head: head.head,
-    };
+    let mut position = JournalPosition { length: head.length, head: head.head };
     let mut all = Vec::new();
     while at < bytes.len() {
         let rest = &bytes[at..];
@@ -177,13 +163,7 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
             Err(problem) => return Err(damaged(at, &format!("a block {problem}, and others follow it"))),
         }
     }
-    Ok(Contents {
-        head,
-        carried,
-        records: all,
-        position,
-        end: at as u64,
-    })
+    Ok(Contents { head, carried, records: all, position, end: at as u64 })
 }
 
 /// Whether bytes that do not begin with a block can be what is left of one: no block follows in them, and they are no more than one.
@@ -205,22 +185,9 @@ mod tests {
     /// These bytes are in the journals of released workers. If they differ, add a new variant instead of changing one.
     #[test]
     fn encoding_is_stable() {
-        let hex = |block: Block| {
-            block
-                .encode()
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect::<String>()
-        };
+        let hex = |block: Block| block.encode().iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         let token = |index| AttemptToken { index, position: 0 };
-        let head = FileHeader {
-            journal: 7,
-            inode: 9,
-            length: 5,
-            head: [1; 16],
-            forgotten: Some(token(3)),
-            carried: 1,
-        };
+        let head = FileHeader { journal: 7, inode: 9, length: 5, head: [1; 16], forgotten: Some(token(3)), carried: 1 };
         let golden = "534a4e321e000000e1ffffff30030007090501010101010101010101010101010101010300017c943493";
         assert_eq!(hex(Block::Head(head)), golden);
         let (run, token) = (RunId::new(TaskId(42), 3), token(7));
@@ -228,10 +195,7 @@ mod tests {
         let result = Arc::new(RunResult {
             exit_code: Some(0),
             output_tail: b"out".to_vec(),
-            usage: Some(sched_core::run::ResourceUsage {
-                cpu_ms: 5,
-                memory_peak_bytes: 6,
-            }),
+            usage: Some(sched_core::run::ResourceUsage { cpu_ms: 5, memory_peak_bytes: 6 }),
             ..RunResult::new(Verdict::Success, at(1000), at(2000))
         });
         let reason = "no".to_owned();
@@ -245,11 +209,7 @@ mod tests {
         ];
         let golden = "534a4e3243000000bcffffff30030205010101010101010101010101010101010604010501002a030700012a030700000100fbd007fba0\
              0f036f757400010506022a030700026e6f0307005e0f8036";
-        let block = Block::Records {
-            length: 5,
-            head: [1; 16],
-            records,
-        };
+        let block = Block::Records { length: 5, head: [1; 16], records };
         assert_eq!(hex(block), golden);
     }
 }

@@ -66,10 +66,7 @@ pub(super) struct FileWriter {
 
 impl Writer {
     pub(super) fn start(file: JournalFile, events: UnboundedSender<Event>, inline: bool) -> io::Result<Self> {
-        let mut scribe = FileWriter {
-            file: Some(file),
-            events,
-        };
+        let mut scribe = FileWriter { file: Some(file), events };
         if inline {
             return Ok(Writer::Inline(Mutex::new(Some(Box::new(scribe)))));
         }
@@ -80,10 +77,7 @@ impl Writer {
                 scribe.execute(orders);
             }
         })?;
-        Ok(Writer::Thread {
-            queue,
-            thread: Some(thread),
-        })
+        Ok(Writer::Thread { queue, thread: Some(thread) })
     }
 
     /// Has an order carried out after `patience` at the latest.

@@ -87,12 +87,7 @@ impl Index {
 pub(super) fn scan(root: &Path) -> io::Result<Vec<(OutputId, u64, Timestamp)>> {
     let mut found = Vec::new();
     for task_dir in entries(root)? {
-        let Some(task) = task_dir
-            .file_name()
-            .to_str()
-            .and_then(|name| name.parse().ok())
-            .map(TaskId)
-        else {
+        let Some(task) = task_dir.file_name().to_str().and_then(|name| name.parse().ok()).map(TaskId) else {
             continue;
         };
         for entry in entries(&task_dir.path()).unwrap_or_default() {
@@ -121,11 +116,7 @@ fn entries(dir: &Path) -> io::Result<Vec<DirEntry>> {
 
 /// When a file was last written; files whose age is not known are the first to go.
 pub(super) fn modified_at(meta: &Metadata) -> Timestamp {
-    let since = meta
-        .modified()
-        .ok()
-        .and_then(|time| time.duration_since(UNIX_EPOCH).ok())
-        .unwrap_or_default();
+    let since = meta.modified().ok().and_then(|time| time.duration_since(UNIX_EPOCH).ok()).unwrap_or_default();
     Timestamp::from_millis(i64::try_from(since.as_millis()).unwrap_or(i64::MAX))
 }
 
@@ -136,10 +127,7 @@ fn age(ended: Timestamp, now: Timestamp) -> Duration {
 /// Reads `<run>.<attempt>.log`.
 fn parse_output_file_name(task: TaskId, name: &str) -> Option<OutputId> {
     let (run, attempt) = name.strip_suffix(".log")?.split_once('.')?;
-    Some(OutputId {
-        run: RunId::new(task, run.parse().ok()?),
-        attempt: attempt.parse().ok()?,
-    })
+    Some(OutputId { run: RunId::new(task, run.parse().ok()?), attempt: attempt.parse().ok()? })
 }
 
 #[cfg(test)]
@@ -147,10 +135,7 @@ mod tests {
     use super::*;
 
     fn id(number: u64, attempt: u32) -> OutputId {
-        OutputId {
-            run: RunId::new(TaskId(1), number),
-            attempt,
-        }
+        OutputId { run: RunId::new(TaskId(1), number), attempt }
     }
 
     fn at(seconds: i64) -> Timestamp {
@@ -171,26 +156,11 @@ mod tests {
         }
         assert!(index.remove_entries_over_limits(&limits, at(10), 9).is_empty());
         index.insert(id(4, 1), 1, at(4));
-        assert_eq!(
-            index.remove_entries_over_limits(&limits, at(10), 9),
-            [id(1, 1)],
-            "one too many"
-        );
+        assert_eq!(index.remove_entries_over_limits(&limits, at(10), 9), [id(1, 1)], "one too many");
         index.insert(id(2, 1), 95, at(5));
-        assert_eq!(
-            index.remove_entries_over_limits(&limits, at(10), 9),
-            [id(3, 1)],
-            "replaced, and too many bytes"
-        );
-        assert_eq!(
-            index.time_to_next_expiry(&limits, at(10)),
-            Some(Duration::from_secs(994))
-        );
-        assert_eq!(
-            index.remove_entries_over_limits(&limits, at(2000), 1),
-            [id(4, 1)],
-            "too old, one at a time"
-        );
+        assert_eq!(index.remove_entries_over_limits(&limits, at(10), 9), [id(3, 1)], "replaced, and too many bytes");
+        assert_eq!(index.time_to_next_expiry(&limits, at(10)), Some(Duration::from_secs(994)));
+        assert_eq!(index.remove_entries_over_limits(&limits, at(2000), 1), [id(4, 1)], "too old, one at a time");
         assert_eq!(index.remove_entries_over_limits(&limits, at(2000), 1), [id(2, 1)]);
         assert_eq!((index.bytes(), index.time_to_next_expiry(&limits, at(0))), (0, None));
     }

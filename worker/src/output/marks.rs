@@ -31,11 +31,7 @@ pub(super) struct Mark {
 
 impl Mark {
     fn encode(self) -> impl Iterator<Item = u8> {
-        let numbers = [
-            self.offset,
-            self.lines_before,
-            self.unix_ms.unwrap_or(0).cast_unsigned(),
-        ];
+        let numbers = [self.offset, self.lines_before, self.unix_ms.unwrap_or(0).cast_unsigned()];
         numbers.into_iter().flat_map(u64::to_le_bytes)
     }
 
@@ -43,11 +39,7 @@ impl Mark {
         let mut numbers = [[0; 8]; 3];
         file.read_exact_at(numbers.as_flattened_mut(), index * MARK_BYTES)?;
         let [offset, lines_before, unix_ms] = numbers.map(u64::from_le_bytes);
-        Ok(Self {
-            offset,
-            lines_before,
-            unix_ms: (unix_ms > 0).then_some(unix_ms.cast_signed()),
-        })
+        Ok(Self { offset, lines_before, unix_ms: (unix_ms > 0).then_some(unix_ms.cast_signed()) })
     }
 }
 
@@ -62,10 +54,7 @@ pub(super) struct MarkWriter {
 
 impl MarkWriter {
     pub(super) fn new(path: PathBuf) -> Self {
-        Self {
-            path,
-            ..Self::default()
-        }
+        Self { path, ..Self::default() }
     }
 
     /// Writes a mark for the bytes that follow, if one is due.
@@ -108,11 +97,7 @@ pub(super) fn locate(
 ) -> io::Result<(u64, Vec<OutputTime>)> {
     let marks = match File::open(marks) {
         Ok(file) if file.metadata()?.len() > 0 => read_range(&file, from, to)?,
-        _ => vec![Mark {
-            offset: 0,
-            lines_before: 0,
-            unix_ms: Some(modified_at(&output.metadata()?).as_millis()),
-        }],
+        _ => vec![Mark { offset: 0, lines_before: 0, unix_ms: Some(modified_at(&output.metadata()?).as_millis()) }],
     };
     let nearby = start.max(from.saturating_sub(2 * MARK_DISTANCE_BYTES))..=from;
     let first = marks.first().filter(|mark| nearby.contains(&mark.offset));
@@ -120,10 +105,7 @@ pub(super) fn locate(
     let mut between = vec![0; (from - first.offset) as usize];
     output.read_exact_at(&mut between, first.offset - start)?;
     let line = first.lines_before.saturating_add(count_line_ends(&between) + 1);
-    let times = marks.iter().map(|mark| OutputTime {
-        offset: mark.offset,
-        unix_ms: mark.unix_ms,
-    });
+    let times = marks.iter().map(|mark| OutputTime { offset: mark.offset, unix_ms: mark.unix_ms });
     Ok((line, times.collect()))
 }
 
@@ -165,19 +147,11 @@ mod tests {
         let mut writer = MarkWriter::new(marks.clone());
         for (lines_before, unix_ms) in (0..).zip([Some(5000), Some(5999), Some(9000), None]) {
             assert_eq!(marks.exists(), lines_before > 2, "the first second needs no file");
-            let mark = Mark {
-                offset: 2 * lines_before,
-                lines_before,
-                unix_ms,
-            };
+            let mark = Mark { offset: 2 * lines_before, lines_before, unix_ms };
             writer.write_if_due(mark).await.unwrap();
         }
         let output = File::open(output).unwrap();
-        let at = |from| {
-            locate(&marks, (&output, 0), (from, 8))
-                .ok()
-                .map(|(line, times)| (line, times[0].unix_ms))
-        };
+        let at = |from| locate(&marks, (&output, 0), (from, 8)).ok().map(|(line, times)| (line, times[0].unix_ms));
         let expected = [(1, Some(5000)), (2, Some(5000)), (3, Some(9000)), (4, None)];
         assert_eq!([0, 3, 4, 7].map(at), expected.map(Some));
         std::fs::write(&marks, [0xff; 50]).unwrap();

@@ -76,13 +76,11 @@ impl OutputId {
     }
 
     fn head_path(self, root: &Path) -> PathBuf {
-        self.task_dir(root)
-            .join(format!("{}.{}.log", self.run.number, self.attempt))
+        self.task_dir(root).join(format!("{}.{}.log", self.run.number, self.attempt))
     }
 
     fn rotated_files_dir(self, root: &Path) -> PathBuf {
-        self.task_dir(root)
-            .join(format!("{}.{}.more", self.run.number, self.attempt))
+        self.task_dir(root).join(format!("{}.{}.more", self.run.number, self.attempt))
     }
 
     fn marks_dir(self, root: &Path) -> PathBuf {

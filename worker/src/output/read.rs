@@ -102,18 +102,9 @@ pub(super) fn read(
             marks::locate(&id.marks_path(root, start), (&file, start), (from, from + take)).unwrap_or_default();
         file.take(take).read_to_end(&mut data)?;
         let last = from + take == end && files.peek().is_none();
-        let newest_end = files
-            .next_back()
-            .and_then(|(start, path)| Some(start + path.metadata().ok()?.len()));
+        let newest_end = files.next_back().and_then(|(start, path)| Some(start + path.metadata().ok()?.len()));
         let size = len.or(newest_end).unwrap_or(end);
-        return Ok(Some(FileChunk {
-            from,
-            data,
-            last,
-            size,
-            line,
-            times,
-        }));
+        return Ok(Some(FileChunk { from, data, last, size, line, times }));
     }
     Ok(None)
 }

@@ -122,11 +122,7 @@ impl OutputStore {
             None => None,
         };
         let len = progress.filter(|progress| !progress.ended).map(|progress| progress.len);
-        let limit = if limit == 0 {
-            CHUNK_BYTES_MAX
-        } else {
-            limit.min(CHUNK_BYTES_MAX)
-        };
+        let limit = if limit == 0 { CHUNK_BYTES_MAX } else { limit.min(CHUNK_BYTES_MAX) };
         let root = self.root.clone();
         let read = spawn_blocking(move || read::read(&root, id, offset, limit, len)).await;
         let found = read.map_err(io::Error::other)??;
@@ -135,11 +131,7 @@ impl OutputStore {
             return Err(ReadError::NotFound);
         }
         // Without anything: not yet written, or nothing left.
-        let found = found.unwrap_or(read::FileChunk {
-            from: offset,
-            last: true,
-            ..Default::default()
-        });
+        let found = found.unwrap_or(read::FileChunk { from: offset, last: true, ..Default::default() });
         Ok(OutputChunk {
             attempt: id.attempt,
             offset: found.from,
@@ -159,19 +151,13 @@ impl OutputStore {
             0 => OutputId { run, attempt: 0 }..=OutputId { run, attempt: u32::MAX },
             attempt => OutputId { run, attempt }..=OutputId { run, attempt },
         };
-        let live = state
-            .live
-            .range(range)
-            .next_back()
-            .map(|(id, live)| (*id, Some(live.clone())));
+        let live = state.live.range(range).next_back().map(|(id, live)| (*id, Some(live.clone())));
         let kept = match attempt {
             0 => state.kept.newest(run),
             attempt => Some(OutputId { run, attempt }).filter(|id| state.kept.contains(*id)),
         };
         // The newest of both; one that is under way is in `live` alone.
-        live.into_iter()
-            .chain(kept.map(|id| (id, None)))
-            .max_by_key(|(id, _)| *id)
+        live.into_iter().chain(kept.map(|id| (id, None))).max_by_key(|(id, _)| *id)
     }
 
     /// Adds what an earlier life left. What has begun anew meanwhile is newer.
@@ -211,11 +197,7 @@ impl OutputStore {
 
     fn time_to_next_prune(&self) -> Duration {
         let (least, most) = PRUNE_INTERVAL_RANGE;
-        let until = self
-            .state
-            .lock()
-            .kept
-            .time_to_next_expiry(&self.limits, self.clock.wall_clock_time());
+        let until = self.state.lock().kept.time_to_next_expiry(&self.limits, self.clock.wall_clock_time());
         until.unwrap_or(most).clamp(least, most)
     }
 
@@ -243,10 +225,7 @@ async fn wait_for_output(mut live: watch::Receiver<Progress>, offset: u64, wait:
             Ok(Ok(())) => {}
             // Dropped without a word cannot happen, and would be an end.
             Ok(Err(_)) => {
-                return Progress {
-                    ended: true,
-                    ..progress
-                };
+                return Progress { ended: true, ..progress };
             }
             Err(_) => return progress,
         }

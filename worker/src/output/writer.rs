@@ -274,10 +274,7 @@ mod tests {
         let all: Vec<u8> = (0..max * 2 + 77).map(|i| (i % 251) as u8).collect();
         for step in [1, 7, 4096, max, max + 1, all.len()] {
             let mut end = ReportedOutput::default();
-            let mut start = ReportedOutput {
-                start: true,
-                ..ReportedOutput::default()
-            };
+            let mut start = ReportedOutput { start: true, ..ReportedOutput::default() };
             for part in all.chunks(step) {
                 end.push(part);
                 start.push(part);

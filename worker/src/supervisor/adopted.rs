@@ -25,8 +25,7 @@ struct SupervisorUpdate {
 
 impl SupervisorUpdate {
     fn write(self, file: &AttemptFile) -> io::Result<()> {
-        self.contact
-            .map_or(Ok(()), |since| file.set_last_leader_contact(since))?;
+        self.contact.map_or(Ok(()), |since| file.set_last_leader_contact(since))?;
         self.order.map_or(Ok(()), |order| file.set_order(order))
     }
 }
@@ -123,10 +122,7 @@ impl SupervisorManager {
             ProcessOutcome {
                 end,
                 why: file.stop_reason(),
-                usage: file.usage().map(|(cpu_ms, memory_peak_bytes)| ResourceUsage {
-                    cpu_ms,
-                    memory_peak_bytes,
-                }),
+                usage: file.usage().map(|(cpu_ms, memory_peak_bytes)| ResourceUsage { cpu_ms, memory_peak_bytes }),
             },
             at,
         )

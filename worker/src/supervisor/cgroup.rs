@@ -112,11 +112,7 @@ fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf
         _ => {}
     }
     // Moving a process needs the right to write where it goes, and in version 2 where both come from.
-    for file in [
-        dir.join(version.join_file()),
-        dir.join(version.kill_file()),
-        own.join(version.join_file()),
-    ] {
+    for file in [dir.join(version.join_file()), dir.join(version.kill_file()), own.join(version.join_file())] {
         File::options().write(true).open(&file).map_err(|e| failed(&file, e))?;
     }
     Ok(dir)
@@ -136,10 +132,7 @@ fn own_cgroup_dir(version: CgroupVersion, mounts: &str, memberships: &str) -> Re
         })
         .map(|(_, path)| path)
         .ok_or("this process is in none")?;
-    let (root, mounted) = mounts
-        .lines()
-        .find_map(|line| parse_mount_line(version, line))
-        .ok_or("none is mounted")?;
+    let (root, mounted) = mounts.lines().find_map(|line| parse_mount_line(version, line)).ok_or("none is mounted")?;
     let outside = || format!("the cgroup {path} of this process is not below the mount {mounted}");
     let below = path.strip_prefix(root.trim_end_matches('/')).ok_or_else(outside)?;
     if below.split('/').any(|part| part == "..") {
@@ -177,25 +170,12 @@ mod tests {
     fn the_cgroup_of_this_process_is_found_below_its_mount() {
         let member = "9:name=systemd:/\n6:cpu,freezer:/a/b\n0::/box/c.service\n";
         let found = |version, memberships| own_cgroup_dir(version, MOUNTS, memberships);
-        assert_eq!(
-            found(CgroupVersion::V1, member).unwrap(),
-            Path::new("/sys/fs/cgroup/freezer/a/b")
-        );
-        assert_eq!(
-            found(CgroupVersion::V2, member).unwrap(),
-            Path::new("/sys/fs/cgroup/unified/c.service")
-        );
-        assert_eq!(
-            found(CgroupVersion::V2, "0::/box\n").unwrap(),
-            Path::new("/sys/fs/cgroup/unified")
-        );
+        assert_eq!(found(CgroupVersion::V1, member).unwrap(), Path::new("/sys/fs/cgroup/freezer/a/b"));
+        assert_eq!(found(CgroupVersion::V2, member).unwrap(), Path::new("/sys/fs/cgroup/unified/c.service"));
+        assert_eq!(found(CgroupVersion::V2, "0::/box\n").unwrap(), Path::new("/sys/fs/cgroup/unified"));
         for memberships in ["0::/elsewhere\n", "0::/box/../x\n", "0::/../x\n", "6:freezer:/\n", ""] {
             assert!(found(CgroupVersion::V2, memberships).is_err(), "{memberships:?}");
         }
-        assert!(
-            own_cgroup_dir(CgroupVersion::V2, "", member)
-                .unwrap_err()
-                .contains("none is mounted")
-        );
+        assert!(own_cgroup_dir(CgroupVersion::V2, "", member).unwrap_err().contains("none is mounted"));
     }
 }

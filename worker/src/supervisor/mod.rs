@@ -186,9 +186,7 @@ impl SupervisorManager {
     pub(super) fn schedule_detach(&self, waits_for_others: impl FnOnce() -> bool) {
         let is_announced = *self.0.departure.borrow() == ShutdownStage::Announced;
         if is_announced && !waits_for_others() {
-            self.0
-                .departure
-                .send_replace(ShutdownStage::At(Instant::now() + DETACH_DELAY));
+            self.0.departure.send_replace(ShutdownStage::At(Instant::now() + DETACH_DELAY));
         }
     }
 
@@ -309,10 +307,7 @@ impl SupervisorManager {
             Some(asked) => asked,
             None => {
                 let (socket, taken) = inner.fork_supervisor(&description, &files)?;
-                let supervisor = Supervisor {
-                    socket: Arc::new(socket),
-                    pid: None,
-                };
+                let supervisor = Supervisor { socket: Arc::new(socket), pid: None };
                 (supervisor, taken)
             }
         };
@@ -450,10 +445,7 @@ mod tests {
 
     #[test]
     fn supervisor_and_engine_compute_same_lease_deadlines() {
-        let lease = Lease {
-            since: Duration::from_secs(100),
-            length: Duration::from_secs(10),
-        };
+        let lease = Lease { since: Duration::from_secs(100), length: Duration::from_secs(10) };
         let mut contact = LeaderContact::new();
         contact.on_welcome(lease.since, lease.length);
         for (at, phase) in [

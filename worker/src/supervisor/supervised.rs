@@ -49,11 +49,7 @@ pub(crate) struct ProcessOutcome {
 
 impl From<ProcessEnd> for ProcessOutcome {
     fn from(end: ProcessEnd) -> Self {
-        Self {
-            end,
-            why: None,
-            usage: None,
-        }
+        Self { end, why: None, usage: None }
     }
 }
 
@@ -247,10 +243,7 @@ impl SupervisedProcess {
                 let (rest, usage) = rest.split_once(" used ").unwrap_or((rest, ""));
                 self.usage = parse_usage(usage);
                 let (status, why) = rest.split_once(' ').unwrap_or((rest, ""));
-                self.end = status
-                    .parse()
-                    .ok()
-                    .map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
+                self.end = status.parse().ok().map(|raw| ProcessEnd::Exited(ExitStatus::from_raw(raw)));
                 self.why = why.parse().ok().and_then(StopReason::from_code).or(self.why);
             }
             "idle" => {
@@ -276,20 +269,13 @@ impl SupervisedProcess {
             }
             self.supervision.kill_cgroup(self.leaf.take()).await;
         }
-        ProcessOutcome {
-            end: self.end.unwrap_or(ProcessEnd::Unknown),
-            why: self.why,
-            usage: self.usage,
-        }
+        ProcessOutcome { end: self.end.unwrap_or(ProcessEnd::Unknown), why: self.why, usage: self.usage }
     }
 }
 
 fn parse_usage(text: &str) -> Option<ResourceUsage> {
     let (cpu_ms, memory_peak_bytes) = text.split_once(' ')?;
-    Some(ResourceUsage {
-        cpu_ms: cpu_ms.parse().ok()?,
-        memory_peak_bytes: memory_peak_bytes.parse().ok()?,
-    })
+    Some(ResourceUsage { cpu_ms: cpu_ms.parse().ok()?, memory_peak_bytes: memory_peak_bytes.parse().ok()? })
 }
 
 #[cfg(test)]
@@ -308,14 +294,8 @@ mod tests {
         let supervision =
             SupervisorManager::new(program, dir.path(), Duration::ZERO, ProcessContainment::Subreaper).unwrap();
         let leave = supervision.acquire_start_permit().await;
-        let supervisor = Supervisor {
-            socket: tokio::net::UnixStream::from_std(ours).unwrap().into(),
-            pid: None,
-        };
-        (
-            SupervisedProcess::new(supervision, supervisor, None, None, leave),
-            theirs,
-        )
+        let supervisor = Supervisor { socket: tokio::net::UnixStream::from_std(ours).unwrap().into(), pid: None };
+        (SupervisedProcess::new(supervision, supervisor, None, None, leave), theirs)
     }
 
     async fn reap_after_hang_up(mut process: SupervisedProcess, supervisor: Socket) -> ProcessOutcome {
@@ -368,9 +348,7 @@ mod tests {
         let (mut process, mut supervisor) = supervised(&dir).await;
         let supervision = process.supervision.clone();
         let started = format!("started {0} {0}\n", std::process::id());
-        supervisor
-            .write_all(format!("{started}ended 0\nidle\n").as_bytes())
-            .unwrap();
+        supervisor.write_all(format!("{started}ended 0\nidle\n").as_bytes()).unwrap();
         process.wait_for_exit().await;
         let next = supervision.0.idle.lock().pop_back().expect("idle");
         supervisor.write_all(started.as_bytes()).unwrap();

@@ -18,11 +18,7 @@ async fn the_time_limit_ends_an_attempt_as_a_failure() {
 
 #[tokio::test(start_paused = true)]
 async fn sample_action_fails_when_configured_to_fail() {
-    let action = SampleAction {
-        succeed: false,
-        duration_ms: 5,
-        payload: vec![0; 100].into(),
-    };
+    let action = SampleAction { succeed: false, duration_ms: 5, payload: vec![0; 100].into() };
     let fails = job(1, Action::Sample(action));
     let finished = RunnerHarness::new().run(&fails).await;
     assert_eq!(finished.verdict, failure("told to fail"));

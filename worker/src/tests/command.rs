@@ -17,9 +17,7 @@ use std::time::{Duration, Instant};
 
 fn command_job_with(argv: &[&str], edit: impl FnOnce(&mut CommandAction)) -> Job {
     let mut job = job(1, command(argv));
-    let Action::Command(action) = &mut job.action else {
-        unreachable!()
-    };
+    let Action::Command(action) = &mut job.action else { unreachable!() };
     edit(action);
     job
 }
@@ -42,18 +40,12 @@ fn open_pidfd(pid: &str) -> OwnedFd {
 async fn wait_for_exit(pidfd: OwnedFd) {
     #[expect(deprecated, reason = "its successor is unsafe; an `OwnedFd` owns its descriptor")]
     let fd = tokio::io::unix::AsyncFd::with_interest(pidfd, tokio::io::Interest::READABLE).unwrap();
-    let _ = tokio::time::timeout(Duration::from_secs(30), fd.readable())
-        .await
-        .expect("alive after 30 s")
-        .unwrap();
+    let _ = tokio::time::timeout(Duration::from_secs(30), fd.readable()).await.expect("alive after 30 s").unwrap();
 }
 
 #[tokio::test]
 async fn exit_codes_map_to_verdicts() {
-    let delay = Verdict::Snooze {
-        delay_ms: 60_000,
-        reason: "exit code 75".to_owned(),
-    };
+    let delay = Verdict::Snooze { delay_ms: 60_000, reason: "exit code 75".to_owned() };
     let table: [(&str, &[i32], Verdict, i32); 8] = [
         ("exit 0", &[], Verdict::Success, 0),
         ("exit 1", &[], failure("exit code 1"), 1),
@@ -68,11 +60,7 @@ async fn exit_codes_map_to_verdicts() {
     for (script, codes, verdict, code) in table {
         let job = shell_job_with(script, |action| action.success_codes = codes.to_vec());
         let result = bench.run(&job).await;
-        assert_eq!(
-            (result.verdict, result.exit_code),
-            (verdict, Some(code)),
-            "{script} {codes:?}"
-        );
+        assert_eq!((result.verdict, result.exit_code), (verdict, Some(code)), "{script} {codes:?}");
     }
 }
 
@@ -80,10 +68,7 @@ async fn exit_codes_map_to_verdicts() {
 async fn unstartable_command_fails_with_reason() {
     let bench = RunnerHarness::new();
     let missing = bench.run(&job(1, command(&["no-such-program", "x"]))).await.verdict;
-    assert_eq!(
-        missing,
-        failure("there is no program \"no-such-program\" on this worker")
-    );
+    assert_eq!(missing, failure("there is no program \"no-such-program\" on this worker"));
     let nothing = bench.run(&job(1, command(&[]))).await.verdict;
     assert_eq!(nothing, failure("\"\" cannot be started: no program is named"));
     let zero = bench.run(&job(1, command(&["/bin/echo", "a\0b"]))).await;
@@ -99,9 +84,7 @@ async fn unstartable_command_fails_with_reason() {
 #[tokio::test]
 async fn stdout_and_stderr_keep_their_order_in_tail_and_file() {
     let bench = RunnerHarness::new();
-    let finished = bench
-        .shell("for i in 1 2 3; do echo out $i; echo err $i >&2; done")
-        .await;
+    let finished = bench.shell("for i in 1 2 3; do echo out $i; echo err $i >&2; done").await;
     let expected = "out 1\nerr 1\nout 2\nerr 2\nout 3\nerr 3\n";
     assert_eq!(tail(&finished), expected);
     assert_eq!(bench.output(1, 0).await, expected.as_bytes());
@@ -109,14 +92,9 @@ async fn stdout_and_stderr_keep_their_order_in_tail_and_file() {
 
 #[tokio::test]
 async fn huge_binary_output_is_bounded() {
-    let limits = OutputLimits {
-        attempt_bytes_max: 1024 * 1024,
-        ..OutputLimits::default()
-    };
+    let limits = OutputLimits { attempt_bytes_max: 1024 * 1024, ..OutputLimits::default() };
     let bench = RunnerHarness::with_limits(limits, Duration::from_secs(5));
-    let finished = bench
-        .shell("head -c 50000000 /dev/zero; printf '\\377\\000\\376'")
-        .await;
+    let finished = bench.shell("head -c 50000000 /dev/zero; printf '\\377\\000\\376'").await;
     assert_eq!(finished.verdict, Verdict::Success);
     assert_eq!(finished.output_tail.len(), 16 * 1024);
     assert!(finished.output_tail.ends_with(&[255, 0, 254]));
@@ -136,16 +114,9 @@ async fn stdin_is_passed_and_may_stay_unread() {
     for (script, expected) in [("wc -c", "200000\n"), ("true", "")] {
         let job = shell_job_with(script, |action| action.stdin = bytes.clone().into());
         let finished = bench.run(&job).await;
-        assert_eq!(
-            (finished.verdict.clone(), tail(&finished).trim()),
-            (Verdict::Success, expected.trim())
-        );
+        assert_eq!((finished.verdict.clone(), tail(&finished).trim()), (Verdict::Success, expected.trim()));
     }
-    assert_eq!(
-        tail(&bench.shell("cat; echo end").await),
-        "end\n",
-        "without input it is empty, not the worker's"
-    );
+    assert_eq!(tail(&bench.shell("cat; echo end").await), "end\n", "without input it is empty, not the worker's");
 }
 
 /// The time is paused, so that waits for a server that does nothing end at once.
@@ -178,12 +149,8 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
             action.env.insert("LONG".to_owned(), variable.to_owned());
         });
         let mut output = OutputWriter::new(&bench.runner.output, job.run, 1);
-        let outcome = executor
-            .run(&job, &mut StopRequester::new().signal(), &mut output)
-            .await;
-        let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else {
-            panic!("{server}: {outcome:?}")
-        };
+        let outcome = executor.run(&job, &mut StopRequester::new().signal(), &mut output).await;
+        let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else { panic!("{server}: {outcome:?}") };
         assert!(reason.contains(expected), "{server}: {reason}");
         let servers = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();
         assert_eq!(servers.lines().count() > 1, is_repeated, "{server}");
@@ -238,10 +205,7 @@ async fn command_reads_its_inputs_and_its_result_is_masked() {
     let inputs = [("plain", "a"), ("../up", "b"), ("..", "c")];
     job.inputs = inputs.map(|(task, result)| (task.to_owned(), result.into())).into();
     let finished = RunnerHarness::new().run(&job).await;
-    assert_eq!(
-        (finished.verdict, finished.result),
-        (Verdict::Success, b"abc***".to_vec())
-    );
+    assert_eq!((finished.verdict, finished.result), (Verdict::Success, b"abc***".to_vec()));
 }
 
 #[tokio::test]
@@ -269,10 +233,7 @@ async fn secrets_reach_the_process_and_not_its_output() {
     let bench = RunnerHarness::new();
     let finished = bench.run(&job).await;
     let read = |file: &str| std::fs::read_to_string(bench.dir.path().join(file)).unwrap();
-    assert_eq!(
-        (read("env").as_str(), read("input").as_str()),
-        ("correct horse\n", "begin two\0batteries")
-    );
+    assert_eq!((read("env").as_str(), read("input").as_str()), ("correct horse\n", "begin two\0batteries"));
     let said = tail(&finished);
     assert!(said.starts_with("given: ***\n***") && said.len() < 24, "{said}");
     assert_eq!(bench.output(1, 0).await, said.as_bytes());
@@ -317,10 +278,7 @@ async fn time_limit_kills_process_group_that_ignores_sigterm() {
     let running = bench.spawn(job, StopRequester::new());
     let grandchild = open_pidfd(&String::from_utf8(read_first_line(&bench).await).unwrap());
     let finished = running.await.unwrap();
-    assert_eq!(
-        finished.verdict,
-        failure("killed: it ran longer than its time limit of 3s")
-    );
+    assert_eq!(finished.verdict, failure("killed: it ran longer than its time limit of 3s"));
     assert_eq!(finished.exit_code, Some(137));
     wait_for_exit(grandchild).await;
 }
@@ -339,10 +297,7 @@ async fn read_first_line(bench: &RunnerHarness) -> Vec<u8> {
 #[tokio::test]
 async fn cancelled_process_that_handles_sigterm_keeps_its_exit_code() {
     let (bench, stopper) = (RunnerHarness::new(), StopRequester::new());
-    let job = shell_job(
-        1,
-        "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done",
-    );
+    let job = shell_job(1, "trap 'echo bye; exit 9' TERM; echo ready; while :; do sleep 0.1; done");
     let running = bench.spawn(job, stopper.clone());
     assert_eq!(read_first_line(&bench).await, b"ready\n");
     stopper.escalate(StopUrgency::Terminate, StopCause::Cancelled);
@@ -401,10 +356,7 @@ async fn run_with_limits(script: &str, limits: ProcessLimits) -> RunResult {
 
 #[tokio::test]
 async fn processor_time_is_limited() {
-    let limits = ProcessLimits {
-        cpu_s: Some(1),
-        ..ProcessLimits::default()
-    };
+    let limits = ProcessLimits { cpu_s: Some(1), ..ProcessLimits::default() };
     let finished = run_with_limits("while :; do :; done", limits).await;
     assert_eq!(finished.verdict, failure("used up its 1 s of processor time"));
     // A process that will not hear of it is ended by force.
@@ -415,10 +367,7 @@ async fn processor_time_is_limited() {
 #[tokio::test]
 async fn memory_is_limited() {
     let script = "dd if=/dev/zero of=/dev/null bs=256M count=1 2>&1";
-    let limits = ProcessLimits {
-        memory_bytes: Some(64 * 1024 * 1024),
-        ..ProcessLimits::default()
-    };
+    let limits = ProcessLimits { memory_bytes: Some(64 * 1024 * 1024), ..ProcessLimits::default() };
     let finished = run_with_limits(script, limits).await;
     assert_eq!(finished.verdict, failure("exit code 1"), "{}", tail(&finished));
     assert!(tail(&finished).contains("memory exhausted"), "{}", tail(&finished));
@@ -429,16 +378,9 @@ async fn memory_is_limited() {
 #[tokio::test]
 async fn open_files_are_limited() {
     let script = "exec 3</dev/null 4</dev/null 5</dev/null 6</dev/null; echo open";
-    let limits = ProcessLimits {
-        files: Some(5),
-        ..ProcessLimits::default()
-    };
+    let limits = ProcessLimits { files: Some(5), ..ProcessLimits::default() };
     let finished = run_with_limits(script, limits).await;
-    assert!(
-        matches!(finished.verdict, Verdict::Failure { .. }),
-        "{}",
-        tail(&finished)
-    );
+    assert!(matches!(finished.verdict, Verdict::Failure { .. }), "{}", tail(&finished));
     assert!(!tail(&finished).contains("open\n"), "{}", tail(&finished));
     let finished = run_with_limits(script, ProcessLimits::default()).await;
     assert_eq!(finished.verdict, Verdict::Success, "{}", tail(&finished));
@@ -461,10 +403,7 @@ async fn process_runs_as_requested_user() {
     assert_eq!(tail(&finished), "daemon\ndaemon\n/usr/sbin daemon\n/\n");
     for name in ["nobody-of-that-name", "4294967295", "4294967296"] {
         let finished = RunnerHarness::new().run(&as_user(name)).await;
-        assert_eq!(
-            finished.verdict,
-            failure(&format!("there is no user {name:?} on this worker"))
-        );
+        assert_eq!(finished.verdict, failure(&format!("there is no user {name:?} on this worker")));
     }
 }
 
@@ -507,9 +446,7 @@ async fn inaccessible_working_directory_is_named_in_failure() {
 #[tokio::test]
 async fn process_has_own_session_and_no_terminal() {
     // Session, terminal and group of its own: fields 6, 7 and 5.
-    let finished = RunnerHarness::new()
-        .shell("cut -d' ' -f5-7 /proc/$$/stat; echo $$")
-        .await;
+    let finished = RunnerHarness::new().shell("cut -d' ' -f5-7 /proc/$$/stat; echo $$").await;
     let said = tail(&finished);
     let (fields, pid) = said.trim().split_once('\n').unwrap();
     assert_eq!(fields, format!("{pid} {pid} 0"));
@@ -527,14 +464,8 @@ async fn broken_program_fails_with_specific_hint() {
     };
     let table = [
         (script("windows", "#!/bin/sh\r\necho\r\n", 0o755), "ends as on Windows"),
-        (
-            script("windows-env", "#!/usr/bin/env sh\r\necho\r\n", 0o755),
-            "#!/usr/bin/env sh, ends as on Windows",
-        ),
-        (
-            script("missing", "#!/no/such/shell -e\n", 0o755),
-            "\"/no/such/shell\", named in its first line, is missing",
-        ),
+        (script("windows-env", "#!/usr/bin/env sh\r\necho\r\n", 0o755), "#!/usr/bin/env sh, ends as on Windows"),
+        (script("missing", "#!/no/such/shell -e\n", 0o755), "\"/no/such/shell\", named in its first line, is missing"),
         (script("closed", "#!/bin/sh\n", 0o644), "chmod +x"),
         (bench.dir.path().display().to_string(), "is a folder"),
         ("echo hello".to_owned(), "each argument as a word of its own"),
@@ -551,8 +482,5 @@ fn missing_program_is_reported_despite_inaccessible_path_entries() {
     use super::not_started::{StartPlace, explain_start_error};
     let (dir, path) = (Path::new("/"), OsStr::new("/usr/bin"));
     let reason = explain_start_error("no-such-program", StartPlace { dir, path }, rustix::io::Errno::ACCESS);
-    assert_eq!(
-        reason.unwrap(),
-        "there is no program \"no-such-program\" on this worker"
-    );
+    assert_eq!(reason.unwrap(), "there is no program \"no-such-program\" on this worker");
 }

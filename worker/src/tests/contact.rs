@@ -64,10 +64,7 @@ async fn process_ignoring_sigterm_is_killed_after_8_s_without_contact() {
     stream.confirm = false;
     let ready = play.dir.path().join("ready");
     rustix::fs::mknodat(rustix::fs::CWD, &ready, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
-    let stubborn = format!(
-        "trap '' TERM; echo ready > {}; while :; do sleep 1000; done",
-        ready.display()
-    );
+    let stubborn = format!("trap '' TERM; echo ready > {}; while :; do sleep 1000; done", ready.display());
     stream.send_run(&shell_job(1, &stubborn)).await;
     // Time stands still meanwhile.
     tokio::fs::read(ready).await.unwrap();
@@ -104,11 +101,7 @@ async fn lease_expiry_refuses_unstarted_attempts_and_keeps_at_most_once_running(
     let refused = [nack(2, reason), nack(3, reason)];
     assert_eq!(stream.next_reports().await.unwrap(), refused);
     stream.grant(2).await;
-    assert_eq!(
-        stream.next_report().await,
-        nack(2, reason),
-        "a late grant starts nothing"
-    );
+    assert_eq!(stream.next_report().await, nack(2, reason), "a late grant starts nothing");
     stream.send_recorded(2).await;
     stream.send_recorded(3).await;
     assert_eq!(stream.next_report().await, succeeded(1));

@@ -53,10 +53,7 @@ async fn redirect_is_returned_and_not_followed() {
         let answer = "HTTP/1.1 302 Found\r\nLocation: http://169.254.169.254/\r\nContent-Length: 0\r\n\r\n";
         stream.write_all(answer.as_bytes()).await.unwrap();
     });
-    for name in [
-        format!("http://{address}"),
-        format!("http://localhost:{}", address.port()),
-    ] {
+    for name in [format!("http://{address}"), format!("http://localhost:{}", address.port())] {
         // The second request finds nobody. Its address is allowed, so it is dialled.
         match client("private").get(name).send().await {
             Ok(answer) => assert_eq!(answer.status(), 302),

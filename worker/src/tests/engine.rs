@@ -40,11 +40,8 @@ impl FakeEngine {
     pub(crate) fn start(folder: &Path, ends: bool) -> Self {
         let socket = folder.join("engine.sock");
         let listener = UnixListener::bind(&socket).unwrap();
-        let shared = Arc::new(Shared {
-            state: Mutex::default(),
-            started: Notify::new(),
-            ended: watch::Sender::new(ends),
-        });
+        let shared =
+            Arc::new(Shared { state: Mutex::default(), started: Notify::new(), ended: watch::Sender::new(ends) });
         let served = shared.clone();
         tokio::spawn(async move {
             while let Ok((stream, _)) = listener.accept().await {

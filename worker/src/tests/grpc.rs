@@ -52,14 +52,8 @@ impl WorkerGateway for Gateway {
         request: Request<Streaming<pb::FromWorker>>,
     ) -> Result<Response<Self::ConnectStream>, Status> {
         let (tx, rx) = mpsc::channel(16);
-        let taken = AcceptedStream {
-            rx: request.into_inner(),
-            tx,
-        };
-        self.0
-            .send(taken)
-            .await
-            .map_err(|_| Status::unavailable("the test is over"))?;
+        let taken = AcceptedStream { rx: request.into_inner(), tx };
+        self.0.send(taken).await.map_err(|_| Status::unavailable("the test is over"))?;
         Ok(Response::new(ReceiverStream::new(rx)))
     }
 }
@@ -83,12 +77,8 @@ impl Server {
         let address = listener.local_addr().unwrap().to_string();
         let (tx, taken) = mpsc::channel(4);
         let server = tonic::transport::Server::builder().add_service(WorkerGatewayServer::new(Gateway(tx)));
-        let task = tokio::spawn(async move {
-            server
-                .serve_with_incoming(accept_tls_connections(listener))
-                .await
-                .unwrap()
-        });
+        let task =
+            tokio::spawn(async move { server.serve_with_incoming(accept_tls_connections(listener)).await.unwrap() });
         Self { address, taken, task }
     }
 
@@ -97,13 +87,8 @@ impl Server {
         let mut taken = timeout(TIMEOUT, self.taken.recv()).await.unwrap().unwrap();
         let hello = taken.rx.message().await.unwrap().unwrap().hello.unwrap();
         let session = Some(pb::Token { index: 1, position: 0 });
-        let welcome = Some(pb::Welcome {
-            session,
-            term: 1,
-            lease_ms: 10_000,
-            heartbeat_ms: 2_000,
-            cluster: "c1".to_owned(),
-        });
+        let welcome =
+            Some(pb::Welcome { session, term: 1, lease_ms: 10_000, heartbeat_ms: 2_000, cluster: "c1".to_owned() });
         taken.send(message_with(|m| m.welcome = welcome)).await;
         (taken, hello)
     }
@@ -139,10 +124,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     let fifo = dir.path().join("go");
     rustix::fs::mknodat(rustix::fs::CWD, &fifo, rustix::fs::FileType::Fifo, 0o600.into(), 0).unwrap();
     let waits = shell_job(2, &format!("read line < {}; echo got $line", fifo.display()));
-    let runs = vec![
-        job_to_wire(&job(1, command(&["/bin/echo", "hello"]))),
-        job_to_wire(&waits),
-    ];
+    let runs = vec![job_to_wire(&job(1, command(&["/bin/echo", "hello"]))), job_to_wire(&waits)];
     taken.send_runs(runs).await;
     let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(&one.result.unwrap().output_tail[..], b"hello\n");
@@ -152,10 +134,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
     drop((taken, first));
     leader.send_replace(vec![second.address.clone()]);
     let (mut taken, again) = second.accept_and_welcome().await;
-    assert_eq!(
-        (again.journal_high, again.journal_low),
-        (hello.journal_high, hello.journal_low)
-    );
+    assert_eq!((again.journal_high, again.journal_low), (hello.journal_high, hello.journal_low));
     assert_eq!(again.held.len(), 2);
     let one = read_completions(&mut taken, 1).await.remove(0);
     assert_eq!(one.attempt.unwrap().token.unwrap().index, 1, "told again");
@@ -165,11 +144,7 @@ async fn a_worker_follows_its_leader_to_another_port_and_loses_nothing() {
 
     let recorded = [1, 2].map(super::attempt);
     taken.send_recorded(recorded.into()).await;
-    worker
-        .status()
-        .wait_for(|status| status.engine.unrecorded == 0)
-        .await
-        .unwrap();
+    worker.status().wait_for(|status| status.engine.unrecorded == 0).await.unwrap();
     let left = tokio::spawn(async move { worker.drain(Duration::ZERO).await });
     let mut goodbyes = Vec::new();
     while let Ok(Some(message)) = taken.rx.message().await {
@@ -192,9 +167,7 @@ async fn thousands_of_runs_pass_through_one_stream() {
     let mut free = 100;
     let mut done = 0;
     while done < 20_000 {
-        let jobs: Vec<_> = (next..next + free)
-            .map(|n| job_to_wire(&sample(n, Duration::ZERO)))
-            .collect();
+        let jobs: Vec<_> = (next..next + free).map(|n| job_to_wire(&sample(n, Duration::ZERO))).collect();
         next += free;
         taken.send_runs(jobs).await;
         let ended = read_completions(&mut taken, 1).await;
@@ -203,8 +176,5 @@ async fn thousands_of_runs_pass_through_one_stream() {
         free = ended.len() as u64;
         done += ended.len();
     }
-    println!(
-        "{:.0} runs a second",
-        f64::from(done as u32) / begin.elapsed().as_secs_f64()
-    );
+    println!("{:.0} runs a second", f64::from(done as u32) / begin.elapsed().as_secs_f64());
 }

@@ -16,10 +16,7 @@ fn run(number: u64) -> RunId {
 }
 
 fn started_record(n: u64) -> Record {
-    Record::Started {
-        run: run(n),
-        token: token(n),
-    }
+    Record::Started { run: run(n), token: token(n) }
 }
 
 fn ended_record(n: u64, output: usize) -> Record {
@@ -27,11 +24,7 @@ fn ended_record(n: u64, output: usize) -> Record {
         output_tail: vec![b'x'; output],
         ..RunResult::new(Verdict::Success, Timestamp::EPOCH, Timestamp::EPOCH)
     };
-    Record::Ended {
-        run: run(n),
-        token: token(n),
-        result: Arc::new(result),
-    }
+    Record::Ended { run: run(n), token: token(n), result: Arc::new(result) }
 }
 
 fn recorded_record(n: u64) -> Record {
@@ -82,13 +75,7 @@ fn records_survive_restart_and_hash_chain_continues() {
     assert_eq!(first.len(), 1);
     write(
         &mut journal,
-        [
-            started_record(1),
-            started_record(2),
-            ended_record(1, 10),
-            started_record(3),
-            recorded_record(3),
-        ],
+        [started_record(1), started_record(2), ended_record(1, 10), started_record(3), recorded_record(3)],
     );
     let position = end_position(&journal);
     assert_eq!(position.length, 6);
@@ -101,11 +88,7 @@ fn records_survive_restart_and_hash_chain_continues() {
     assert_eq!(journal.state().openings[..1], first, "it was not answered");
     journal.on_session_opened();
     write(&mut journal, []);
-    assert_eq!(
-        journal.state().openings.len(),
-        2,
-        "the one that was answered, and the next"
-    );
+    assert_eq!(journal.state().openings.len(), 2, "the one that was answered, and the next");
     drop(journal);
     assert_eq!(open(&dir).0.state().openings.len(), 3);
 }
@@ -122,17 +105,10 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
     let position = read(&whole).unwrap().position.length;
     for end in before..whole.len() {
         let torn = read(&whole[..end]).unwrap();
-        assert_eq!(
-            (torn.end as usize, torn.position.length),
-            (before, position - 1),
-            "cut at {end}"
-        );
+        assert_eq!((torn.end as usize, torn.position.length), (before, position - 1), "cut at {end}");
         // A file system may have made room that it did not fill.
         let zeros = [&whole[..end], &vec![0; whole.len() - end][..]].concat();
-        assert!(
-            read(&zeros).is_ok_and(|read| read.end as usize == before),
-            "zeros from {end}"
-        );
+        assert!(read(&zeros).is_ok_and(|read| read.end as usize == before), "zeros from {end}");
     }
     for at in 0..before {
         let mut bad = whole.clone();
@@ -145,10 +121,7 @@ fn torn_tail_is_truncated_and_earlier_corruption_is_an_error() {
     for at in before..whole.len() {
         let mut bad = whole.clone();
         bad[at] ^= 0x40;
-        assert!(
-            read(&bad).is_ok_and(|read| read.end as usize == before),
-            "the last block, byte {at}"
-        );
+        assert!(read(&bad).is_ok_and(|read| read.end as usize == before), "the last block, byte {at}");
     }
     // A block that is gone from the middle breaks the chain.
     let mut block_starts = (1..whole.len()).filter(|&at| whole[at..].starts_with(b"SJN2"));
@@ -190,25 +163,16 @@ fn rewrite_drops_recorded_attempts_and_keeps_hash_chain() {
     let dir = tempfile::tempdir().unwrap();
     let (mut journal, _) = open(&dir);
     let id = journal.state().id;
-    write(
-        &mut journal,
-        [started_record(1), started_record(2), ended_record(2, 100)],
-    );
+    write(&mut journal, [started_record(1), started_record(2), ended_record(2, 100)]);
     for n in 10..2000 {
-        write(
-            &mut journal,
-            [started_record(n), ended_record(n, 16 * 1024), recorded_record(n)],
-        );
+        write(&mut journal, [started_record(n), ended_record(n, 16 * 1024), recorded_record(n)]);
     }
     let position = end_position(&journal);
     drop(journal);
     let size = fs::metadata(path(&dir)).unwrap().len();
     assert!(size < 10 * 1024 * 1024, "{size} bytes, of 32 MiB written");
     let (journal, recovered) = open(&dir);
-    assert_eq!(
-        (journal.state().id, end_position(&journal).length),
-        (id, position.length + 1)
-    );
+    assert_eq!((journal.state().id, end_position(&journal).length), (id, position.length + 1));
     assert_eq!(recovered.open, [started_record(1), ended_record(2, 100)]);
     assert!(recovered.settled.contains(&token(1999)) && recovered.forgotten.is_none());
 }
@@ -222,10 +186,7 @@ fn copied_journal_is_replaced_by_a_new_one() {
     let (other, recovered) = open(&copy);
     assert_ne!(other.state().id, journal.state().id);
     assert!(recovered.open.is_empty(), "it may claim nothing");
-    assert!(
-        copy.path().join("journal.refused").exists(),
-        "and is kept for whoever looks into it"
-    );
+    assert!(copy.path().join("journal.refused").exists(), "and is kept for whoever looks into it");
 }
 
 #[test]
@@ -258,10 +219,7 @@ fn journal_stops_writing_after_first_sync_error() {
             file.sync_data()
         }
     };
-    let options = JournalOptions {
-        sync: Arc::new(sync),
-        inline: true,
-    };
+    let options = JournalOptions { sync: Arc::new(sync), inline: true };
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
     write(&mut journal, [started_record(1)]);
     let (position, before) = (end_position(&journal), syncs.load(Ordering::Relaxed));
@@ -286,10 +244,7 @@ async fn runs_that_start_together_share_a_sync() {
             file.sync_data()
         }
     };
-    let options = JournalOptions {
-        sync: Arc::new(sync),
-        inline: false,
-    };
+    let options = JournalOptions { sync: Arc::new(sync), inline: false };
     let (mut journal, _) = Journal::open(dir.path(), options, Timestamp::EPOCH).unwrap();
     let before = syncs.load(Ordering::Relaxed);
     let closed = gate.lock();
@@ -302,10 +257,7 @@ async fn runs_that_start_together_share_a_sync() {
             other => panic!("{other:?}"),
         }
     }
-    assert!(
-        syncs.load(Ordering::Relaxed) <= before + 2,
-        "one for what was there first, one for all others"
-    );
+    assert!(syncs.load(Ordering::Relaxed) <= before + 2, "one for what was there first, one for all others");
     drop(journal);
     assert_eq!(open(&dir).1.open.len(), 1000);
 }
@@ -318,10 +270,7 @@ fn options_with_failing_sync() -> (JournalOptions, Arc<AtomicBool>) {
         true => Err(io::Error::other("input/output error")),
         false => file.sync_data(),
     };
-    let options = JournalOptions {
-        sync: Arc::new(sync),
-        inline: true,
-    };
+    let options = JournalOptions { sync: Arc::new(sync), inline: true };
     (options, broken)
 }
 
@@ -333,20 +282,12 @@ async fn worker_refuses_new_runs_after_journal_failure() {
     play.start_run(&stream, &sample(1, Duration::from_secs(2))).await;
     broken.store(true, Ordering::Relaxed);
     stream.send_run(&sample(2, Duration::from_secs(1))).await;
-    assert_eq!(
-        stream.next_report().await,
-        nack(2, "the worker cannot write its journal"),
-        "its start is not on disk"
-    );
+    assert_eq!(stream.next_report().await, nack(2, "the worker cannot write its journal"), "its start is not on disk");
     let status = play.wait_for_status(|s| s.journal_failure.is_some()).await;
     assert_eq!((status.started, status.engine.running), (1, 1));
     broken.store(false, Ordering::Relaxed);
     stream.send_run(&sample(3, Duration::from_secs(1))).await;
-    assert_eq!(
-        stream.next_report().await,
-        nack(3, "the worker cannot write its journal"),
-        "for good"
-    );
+    assert_eq!(stream.next_report().await, nack(3, "the worker cannot write its journal"), "for good");
     assert_eq!(stream.next_report().await, succeeded(1), "what ran is still told");
     drop(stream);
     assert!(play.next_stream().await.hello.draining);
@@ -387,11 +328,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
         let dir = play.crash().await;
         let mut play = WorkerHarness::in_folder(4, dir, inline_journal_options());
         let mut stream = play.next_stream().await;
-        assert_eq!(
-            (stream.hello.journal_high, stream.hello.journal_low),
-            journal,
-            "the same worker"
-        );
+        assert_eq!((stream.hello.journal_high, stream.hello.journal_low), journal, "the same worker");
         stream.welcome(pb::ToWorker::default()).await;
         stream.send_run(&job).await;
         assert_eq!(stream.next_reports().await.unwrap(), ends(1, pb::Verdict::Lost));
@@ -430,9 +367,7 @@ async fn a_worker_killed_at_any_step_starts_nothing_twice() {
     let mut stream = play.next_stream().await;
     assert!(stream.hello.held.is_empty(), "recorded and forgotten");
     stream.welcome(pb::ToWorker::default()).await;
-    stream
-        .send_runs(&[sample(1, Duration::from_secs(1)), sample(2, Duration::from_secs(1))])
-        .await;
+    stream.send_runs(&[sample(1, Duration::from_secs(1)), sample(2, Duration::from_secs(1))]).await;
     assert_eq!(stream.next_report().await, succeeded(2), "the first is not new");
     assert_eq!(play.wait_for_status(|_| true).await.started, 1);
 }
@@ -444,19 +379,13 @@ async fn worker_with_refused_journal_kills_attempts_and_rejoins_as_new() {
     play.start_run(&stream, &sample(1, Duration::from_secs(1000))).await;
     drop(stream);
     let stream = play.next_stream().await;
-    let refused = Some(pb::Refused {
-        reason: "the journal went backwards".to_owned(),
-        retry_after_ms: 1,
-        new_journal: true,
-    });
+    let refused =
+        Some(pb::Refused { reason: "the journal went backwards".to_owned(), retry_after_ms: 1, new_journal: true });
     stream.send(message_with(|m| m.refused = refused)).await;
     let mut stream = play.next_stream().await;
     assert_ne!((stream.hello.journal_high, stream.hello.journal_low), old);
     assert!(stream.hello.held.is_empty(), "it claims nothing");
-    assert_eq!(
-        play.wait_for_status(|s| s.engine.running == 0).await.engine.unrecorded,
-        0
-    );
+    assert_eq!(play.wait_for_status(|s| s.engine.running == 0).await.engine.unrecorded, 0);
     stream.welcome(pb::ToWorker::default()).await;
     stream.send_run(&sample(2, Duration::from_secs(1))).await;
     assert_eq!(stream.next_report().await, succeeded(2));
@@ -478,14 +407,7 @@ fn fuzz_journal() {
         [&length.to_le_bytes()[..], body].concat()
     };
     let head = |length, carried| {
-        Block::Head(FileHeader {
-            journal: 7,
-            inode: 8,
-            length,
-            head: [0; 16],
-            forgotten: Some(token(1)),
-            carried,
-        })
+        Block::Head(FileHeader { journal: 7, inode: 8, length, head: [0; 16], forgotten: Some(token(1)), carried })
     };
     let records = |length| Block::Records {
         length,
@@ -493,11 +415,7 @@ fn fuzz_journal() {
         records: vec![
             started_record(3),
             ended_record(3, 2),
-            Record::Refused {
-                run: run(4),
-                token: token(4),
-                reason: "full".to_owned(),
-            },
+            Record::Refused { run: run(4), token: token(4), reason: "full".to_owned() },
             recorded_record(3),
             Record::Opening { number: 5 },
             Record::Opened { number: 5 },
@@ -536,11 +454,7 @@ fn fuzz_journal() {
                 let known = contents.carried.iter().chain(&contents.records);
                 known.for_each(|record| book.apply(record));
                 assert!(contents.end <= file.len() as u64);
-                format!(
-                    "{} records, torn: {}",
-                    contents.records.len(),
-                    contents.end < file.len() as u64
-                )
+                format!("{} records, torn: {}", contents.records.len(), contents.end < file.len() as u64)
             }
             Err(error) => error.to_string(),
         }

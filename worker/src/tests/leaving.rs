@@ -34,10 +34,7 @@ async fn attempt_exceeding_drain_timeout_is_stopped_and_reported() {
     play.worker.begin_drain(100 * SECOND);
     play.worker.begin_drain(10 * SECOND);
     assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: false });
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Stopped)
-    );
+    assert_eq!(stream.next_report().await, WorkerReport::Completed(1, pb::Verdict::Stopped));
     assert_eq!(begin.elapsed().as_secs(), 10, "the shorter patience counts");
     stream.send_recorded(1).await;
     assert_eq!(stream.next_report().await, WorkerReport::Goodbye { empty: true });

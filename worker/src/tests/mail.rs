@@ -76,10 +76,7 @@ async fn tls_relay(tls: SmtpTls) -> (Relay, JoinHandle<Vec<String>>) {
             let mut plain = BufReader::new(&mut stream);
             plain.write_all(b"220 relay.test ESMTP\r\n").await.unwrap();
             let mut line = String::new();
-            for (begins, answer) in [
-                ("EHLO", "250-relay.test\r\n250 STARTTLS\r\n"),
-                ("STARTTLS", "220 go on\r\n"),
-            ] {
+            for (begins, answer) in [("EHLO", "250-relay.test\r\n250 STARTTLS\r\n"), ("STARTTLS", "220 go on\r\n")] {
                 line.clear();
                 plain.read_line(&mut line).await.unwrap();
                 assert!(line.starts_with(begins), "{line:?} is told in the clear");
@@ -146,11 +143,7 @@ fn mail_from(sender: Option<&str>) -> Action {
 }
 
 fn options(relay: Relay) -> MailOptions {
-    MailOptions {
-        relay: Some(relay),
-        cluster: Arc::new(|| "c0ffee".to_owned()),
-        ..MailOptions::default()
-    }
+    MailOptions { relay: Some(relay), cluster: Arc::new(|| "c0ffee".to_owned()), ..MailOptions::default() }
 }
 
 async fn run(options: MailOptions, action: Action) -> RunResult {
@@ -171,10 +164,7 @@ async fn mail_is_delivered_with_envelope_headers_and_body() {
     assert_eq!(finished.verdict, Verdict::Success);
     assert_eq!(finished.exit_code, Some(250));
     let output = String::from_utf8_lossy(&finished.output_tail).into_owned();
-    assert!(
-        output.contains("<run-7-3@c0ffee.sched.invalid> taken by 127.0.0.1: 250 queued as 4711"),
-        "{output}"
-    );
+    assert!(output.contains("<run-7-3@c0ffee.sched.invalid> taken by 127.0.0.1: 250 queued as 4711"), "{output}");
     let told = served.await.unwrap();
     for line in [
         "MAIL FROM:<ops@example.org>",
@@ -254,21 +244,9 @@ async fn wait_for_recipients(taken: &Mutex<Vec<String>>, expected: usize) -> Vec
 #[tokio::test]
 async fn refused_recipient_does_not_block_other_recipients() {
     for (refused, code, delayed, others, named) in [
-        (
-            &[("ann@", "550 no such user")][..],
-            550,
-            false,
-            2,
-            &["ann@example.org"][..],
-        ),
+        (&[("ann@", "550 no such user")][..], 550, false, 2, &["ann@example.org"][..]),
         (&[("cy@", "450 greylisted")], 450, true, 2, &["cy@example.org"]),
-        (
-            &[("ann@", "450 full"), ("bob@", "550 gone")],
-            550,
-            true,
-            1,
-            &["ann@example.org", "bob@example.org"],
-        ),
+        (&[("ann@", "450 full"), ("bob@", "550 gone")], 550, true, 1, &["ann@example.org", "bob@example.org"]),
     ] {
         let (relay, taken) = relay_refusing_recipients(refused).await;
         let finished = run(options(relay), mail()).await;
@@ -280,10 +258,7 @@ async fn refused_recipient_does_not_block_other_recipients() {
         let taken = wait_for_recipients(&taken, others).await;
         assert_eq!(taken.len(), others, "{taken:?}");
         for name in named {
-            assert!(
-                reason.contains(name) && !taken.iter().any(|to| to.contains(name)),
-                "{reason} {taken:?}"
-            );
+            assert!(reason.contains(name) && !taken.iter().any(|to| to.contains(name)), "{reason} {taken:?}");
         }
     }
 }
@@ -292,28 +267,16 @@ async fn refused_recipient_does_not_block_other_recipients() {
 async fn later_attempts_skip_delivered_recipients() {
     let (choosy, first) = relay_refusing_recipients(&[("bob@", "550 no such user")]).await;
     let failed = run(options(choosy.clone()), mail()).await;
-    assert_eq!(
-        wait_for_recipients(&first, 2).await,
-        ["<ann@example.org>", "<cy@example.org>"]
-    );
-    let again = |last_result| Job {
-        last_result,
-        ..job(3, mail())
-    };
-    let refused = RunnerHarness::with_mail(options(choosy))
-        .run(&again(failed.result))
-        .await;
+    assert_eq!(wait_for_recipients(&first, 2).await, ["<ann@example.org>", "<cy@example.org>"]);
+    let again = |last_result| Job { last_result, ..job(3, mail()) };
+    let refused = RunnerHarness::with_mail(options(choosy)).run(&again(failed.result)).await;
     assert!(reason(&refused).contains("bob@example.org"), "{:?}", refused.verdict);
     let (willing, second) = relay_refusing_recipients(&[]).await;
     let bench = RunnerHarness::with_mail(options(willing));
     let done = bench.run(&again(refused.result)).await;
     assert_eq!((done.verdict, done.result), (Verdict::Success, Vec::new()));
     assert_eq!(wait_for_recipients(&second, 1).await, ["<bob@example.org>"]);
-    assert_eq!(
-        wait_for_recipients(&first, 2).await.len(),
-        2,
-        "the second attempt reached nobody"
-    );
+    assert_eq!(wait_for_recipients(&first, 2).await.len(), 2, "the second attempt reached nobody");
     // The worker was stopped before it could report.
     let everybody = br#"{"delivered":["ann@example.org","bob@example.org","cy@example.org"]}"#;
     let done = bench.run(&again(everybody.to_vec())).await;
@@ -332,13 +295,8 @@ async fn smtp_421_snoozes_mail_for_all_recipients() {
 
 #[test]
 fn delivered_recipient_list_is_bounded() {
-    let delivered: Vec<String> = (0..100)
-        .map(|n| format!("{n}{}@example.org", "x".repeat(200)))
-        .collect();
-    let result = DeliveredRecipients {
-        delivered: delivered.clone(),
-    }
-    .encode();
+    let delivered: Vec<String> = (0..100).map(|n| format!("{n}{}@example.org", "x".repeat(200))).collect();
+    let result = DeliveredRecipients { delivered: delivered.clone() }.encode();
     let read = DeliveredRecipients::decode(&result);
     assert!(result.len() <= RESULT_BYTES_MAX && read.len() > 50 && delivered.starts_with(&read));
     assert!(DeliveredRecipients::decode(b"").is_empty() && DeliveredRecipients::decode(b"no JSON").is_empty());
@@ -347,10 +305,7 @@ fn delivered_recipient_list_is_bounded() {
 #[tokio::test]
 async fn hanging_or_unreachable_relay_fails_with_reason() {
     let (relay, _served) = relay(RelayBehavior::Hangs).await;
-    let impatient = MailOptions {
-        timeout: Duration::from_millis(700),
-        ..options(relay.clone())
-    };
+    let impatient = MailOptions { timeout: Duration::from_millis(700), ..options(relay.clone()) };
     let finished = run(impatient, mail()).await;
     assert!(reason(&finished).contains("within 700ms"), "{:?}", finished.verdict);
     // Nobody listens there: the port is held by a socket that does not.
@@ -359,10 +314,7 @@ async fn hanging_or_unreachable_relay_fails_with_reason() {
     drop(holder);
     let finished = run(options(Relay { port, ..relay }), mail()).await;
     let reason = reason(&finished).to_owned();
-    assert!(
-        reason.contains(&format!("127.0.0.1:{port} did not take it")),
-        "{reason}"
-    );
+    assert!(reason.contains(&format!("127.0.0.1:{port} did not take it")), "{reason}");
 }
 
 #[tokio::test]
@@ -383,23 +335,13 @@ async fn missing_mail_setting_is_named_in_failure() {
     let finished = run(options(relay.clone()), mail_from(None)).await;
     assert!(reason(&finished).contains("--smtp-from"), "{:?}", finished.verdict);
     // A relay without TLS is not used when TLS is asked for.
-    let guarded = Relay {
-        tls: SmtpTls::StartTls,
-        ..relay.clone()
-    };
+    let guarded = Relay { tls: SmtpTls::StartTls, ..relay.clone() };
     let finished = run(options(guarded), mail()).await;
     let verdict = &finished.verdict;
     assert!(matches!(verdict, Verdict::Failure { .. }), "{verdict:?}");
-    let locked = Relay {
-        login: Some(("u".into(), "/no/such/file".into())),
-        ..relay
-    };
+    let locked = Relay { login: Some(("u".into(), "/no/such/file".into())), ..relay };
     let finished = run(options(locked), mail()).await;
-    assert!(
-        reason(&finished).contains("smtp_password_file /no/such/file"),
-        "{:?}",
-        finished.verdict
-    );
+    assert!(reason(&finished).contains("smtp_password_file /no/such/file"), "{:?}", finished.verdict);
 }
 
 #[tokio::test]
@@ -410,10 +352,7 @@ async fn the_default_sender_and_the_password_file_are_used() {
     std::fs::write(&file, "secret\n").unwrap();
     let options = MailOptions {
         from: Some("sched@example.org".into()),
-        ..options(Relay {
-            login: Some(("u".into(), file)),
-            ..relay
-        })
+        ..options(Relay { login: Some(("u".into(), file)), ..relay })
     };
     let finished = run(options, mail_from(None)).await;
     assert_eq!(finished.verdict, Verdict::Success);
@@ -430,10 +369,7 @@ async fn mail_is_sent_over_tls_with_configured_ca() {
         let finished = run(options(relay), mail()).await;
         assert_eq!(finished.verdict, Verdict::Success, "{tls:?}");
         let told = served.await.unwrap();
-        for line in [
-            "MAIL FROM:<ops@example.org>",
-            "Message-ID: <run-7-3@c0ffee.sched.invalid>",
-        ] {
+        for line in ["MAIL FROM:<ops@example.org>", "Message-ID: <run-7-3@c0ffee.sched.invalid>"] {
             assert!(told.iter().any(|told| told == line), "{line:?} is not among {told:#?}");
         }
     }

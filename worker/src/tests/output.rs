@@ -12,10 +12,7 @@ fn run(task: u64, number: u64) -> RunId {
 }
 
 fn limits(attempt_bytes_max: u64) -> OutputLimits {
-    OutputLimits {
-        attempt_bytes_max,
-        ..OutputLimits::default()
-    }
+    OutputLimits { attempt_bytes_max, ..OutputLimits::default() }
 }
 
 fn small_store() -> (tempfile::TempDir, Arc<OutputStore>) {
@@ -82,21 +79,14 @@ async fn oversized_output_keeps_its_beginning_and_its_end() {
     let tail = write(&store, run(1, 1), 1, &all).await;
     assert_eq!(tail, all[all.len() - 16 * 1024..]);
     let parts = read_all(&store, run(1, 1)).await;
-    assert_eq!(
-        parts.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(),
-        [0, 98_000, 100_000]
-    );
+    assert_eq!(parts.iter().map(|(offset, _)| *offset).collect::<Vec<_>>(), [0, 98_000, 100_000]);
     for (offset, part) in &parts {
         let offset = *offset as usize;
         assert_eq!(*part, all[offset..offset + part.len()], "at {offset}");
     }
     assert_eq!(parts[0].1.len(), 4000);
     let gap = read(&store, run(1, 1), 1, 50_000).await;
-    assert_eq!(
-        (gap.offset, gap.next_offset, gap.end),
-        (98_000, 100_000, false),
-        "reading goes on after the gap"
-    );
+    assert_eq!((gap.offset, gap.next_offset, gap.end), (98_000, 100_000, false), "reading goes on after the gap");
     assert_eq!(store.bytes_kept(), 4000 + 2500);
     assert_eq!(files(dir.path()).len(), 3);
 }
@@ -109,11 +99,7 @@ async fn any_offset_has_its_line_number_also_after_dropped_output() {
     write(&store, run(1, 1), 1, all.as_bytes()).await;
     for offset in (0..2_000_000).step_by(33_333) {
         let chunk = read(&store, run(1, 1), 1, offset).await;
-        assert_eq!(
-            (chunk.line, chunk.size),
-            (chunk.offset / 10 + 1, 2_000_000),
-            "at {offset}"
-        );
+        assert_eq!((chunk.line, chunk.size), (chunk.offset / 10 + 1, 2_000_000), "at {offset}");
     }
     let marks = files(&dir.path().join("output/1/1.1.marks"));
     assert_eq!(marks.len(), 3, "marks are dropped with their file");
@@ -143,20 +129,12 @@ async fn output_is_followed_while_it_is_written() {
     let mut writer = OutputWriter::new(&store, run(1, 1), 2);
     let follow = |offset| {
         let store = store.clone();
-        tokio::spawn(async move {
-            store
-                .read(run(1, 1), 0, offset, 0, Duration::from_secs(30))
-                .await
-                .unwrap()
-        })
+        tokio::spawn(async move { store.read(run(1, 1), 0, offset, 0, Duration::from_secs(30)).await.unwrap() })
     };
     let first = follow(0);
     writer.write(b"one ").await;
     let first = first.await.unwrap();
-    assert_eq!(
-        (first.attempt, &first.data[..], first.next_offset, first.end),
-        (2, &b"one "[..], 4, false)
-    );
+    assert_eq!((first.attempt, &first.data[..], first.next_offset, first.end), (2, &b"one "[..], 4, false));
     let second = follow(4);
     writer.write(b"two").await;
     assert_eq!(&second.await.unwrap().data[..], b"two");
@@ -173,20 +151,9 @@ async fn read_returns_empty_piece_when_wait_times_out() {
     writer.write(b"one").await;
     let begin = tokio::time::Instant::now();
     let piece = store.read(run(1, 1), 1, 3, 0, Duration::from_secs(5)).await.unwrap();
-    assert_eq!(
-        (
-            begin.elapsed().as_secs(),
-            piece.data.len(),
-            piece.next_offset,
-            piece.end
-        ),
-        (5, 0, 3, false)
-    );
+    assert_eq!((begin.elapsed().as_secs(), piece.data.len(), piece.next_offset, piece.end), (5, 0, 3, false));
     drop(writer);
-    assert!(
-        read(&store, run(1, 1), 1, 3).await.end,
-        "a writer that was dropped has ended too"
-    );
+    assert!(read(&store, run(1, 1), 1, 3).await.end, "a writer that was dropped has ended too");
 }
 
 #[tokio::test]
@@ -211,32 +178,18 @@ async fn output_survives_restart_and_oldest_is_pruned_first() {
         let age = Duration::from_secs(100 - n);
         let then = std::time::SystemTime::UNIX_EPOCH + Duration::from_secs(1_699_999_000) - age;
         for name in files(&dir.path().join(format!("output/{n}"))) {
-            std::fs::File::options()
-                .append(true)
-                .open(name)
-                .unwrap()
-                .set_modified(then)
-                .unwrap();
+            std::fs::File::options().append(true).open(name).unwrap().set_modified(then).unwrap();
         }
     }
     std::fs::write(dir.path().join("output/README"), "not ours").unwrap();
     drop(first);
-    let second = store(
-        dir.path(),
-        OutputLimits {
-            total_bytes_max: 25_000,
-            ..limits(8000)
-        },
-    );
+    let second = store(dir.path(), OutputLimits { total_bytes_max: 25_000, ..limits(8000) });
     // Waits for the scan; what is over the limit goes right after it.
     let left = read_all(&second, run(5, 1)).await;
     assert_eq!(left.len(), 3);
     wait_until(|| files(dir.path()).len() == 3 * 3 + 1).await;
     let names = files(dir.path()).join(" ");
-    assert!(
-        names.contains("/output/3/1.1.log") && !names.contains("/output/2"),
-        "{names}"
-    );
+    assert!(names.contains("/output/3/1.1.log") && !names.contains("/output/2"), "{names}");
     // The folder of a task goes with its last output, after the files.
     wait_until(|| !dir.path().join("output/1").exists()).await;
     assert_eq!(second.bytes_kept(), 3 * 8_000);
@@ -245,10 +198,7 @@ async fn output_survives_restart_and_oldest_is_pruned_first() {
 #[tokio::test]
 async fn expired_output_is_pruned_in_background() {
     let dir = tempfile::tempdir().unwrap();
-    let limits = OutputLimits {
-        age_max: Duration::ZERO,
-        ..limits(8000)
-    };
+    let limits = OutputLimits { age_max: Duration::ZERO, ..limits(8000) };
     let store = OutputStore::open(dir.path().join("output"), limits, clock()).unwrap();
     write(&store, run(1, 1), 1, b"x").await;
     wait_until(|| files(dir.path()).is_empty()).await;
@@ -270,7 +220,5 @@ async fn wait_until(mut done: impl FnMut() -> bool) {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(30), patience)
-        .await
-        .expect("not within 30 s");
+    tokio::time::timeout(Duration::from_secs(30), patience).await.expect("not within 30 s");
 }

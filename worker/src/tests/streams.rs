@@ -82,25 +82,15 @@ async fn a_report_without_an_answer_is_repeated_on_the_same_stream() {
 async fn worker_follows_redirect_and_backs_off_after_refusal() {
     let mut play = WorkerHarness::new(4);
     let stream = play.next_stream().await;
-    let redirect = Some(pb::Redirect {
-        leader: "c:1".to_owned(),
-    });
+    let redirect = Some(pb::Redirect { leader: "c:1".to_owned() });
     stream.send(message_with(|m| m.redirect = redirect)).await;
     let stream = play.next_stream().await;
     assert_eq!(stream.address, "c:1");
-    let refused = Some(pb::Refused {
-        reason: "not now".to_owned(),
-        retry_after_ms: 7_000,
-        new_journal: false,
-    });
+    let refused = Some(pb::Refused { reason: "not now".to_owned(), retry_after_ms: 7_000, new_journal: false });
     stream.send(message_with(|m| m.refused = refused)).await;
     let begin = Instant::now();
     let stream = play.accept_and_welcome().await;
-    assert_eq!(
-        (stream.address.as_str(), begin.elapsed().as_secs()),
-        ("a:1", 7),
-        "back to what the node believes"
-    );
+    assert_eq!((stream.address.as_str(), begin.elapsed().as_secs()), ("a:1", 7), "back to what the node believes");
     let status = play.wait_for_status(|s| s.engine.session.is_some()).await;
     assert_eq!(status.engine.leader.as_deref(), Some("a:1"));
 }
@@ -111,11 +101,7 @@ async fn worker_redials_when_leader_is_unreachable_or_silent() {
     let silent = play.next_stream().await;
     let begin = Instant::now();
     let _next = play.next_stream().await;
-    assert!(
-        (6..=9).contains(&begin.elapsed().as_secs()),
-        "no welcome: {:?}",
-        begin.elapsed()
-    );
+    assert!((6..=9).contains(&begin.elapsed().as_secs()), "no welcome: {:?}", begin.elapsed());
     drop(silent);
     play.leader.send_replace(vec!["nobody:1".to_owned()]);
     tokio::time::advance(Duration::from_secs(30)).await;
@@ -133,11 +119,7 @@ async fn kill_cancels_running_attempt_and_blocks_late_run_message() {
     stream.kill(9).await;
     assert_eq!(stream.next_report().await, nack(9, "killed before it arrived"));
     stream.send_run(&sample(9, SHORT_DURATION)).await;
-    assert_eq!(
-        stream.next_report().await,
-        nack(9, "killed before it arrived"),
-        "late, and not started"
-    );
+    assert_eq!(stream.next_report().await, nack(9, "killed before it arrived"), "late, and not started");
     drop(stream);
     let mut stream = play.accept_and_welcome().await;
     let again = stream.next_reports().await.unwrap();
@@ -195,10 +177,7 @@ async fn attempts_killed_by_leader_on_reconnect_are_still_reported() {
     stream.welcome(message_with(|m| m.kills = kills)).await;
     let reports = stream.collect_reports(2).await;
     assert_eq!(reports, [cancelled(1), cancelled(3)]);
-    assert_eq!(
-        play.wait_for_status(|s| s.engine.running == 1).await.engine.unrecorded,
-        2
-    );
+    assert_eq!(play.wait_for_status(|s| s.engine.running == 1).await.engine.unrecorded, 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -210,8 +189,7 @@ async fn already_recorded_result_is_dropped_on_reconnect() {
     let mut stream = play.next_stream().await;
     let recorded = vec![super::attempt(1)];
     stream.welcome(message_with(|m| m.recorded = recorded)).await;
-    play.wait_for_status(|s| s.engine.session.is_some() && s.engine.unrecorded == 0)
-        .await;
+    play.wait_for_status(|s| s.engine.session.is_some() && s.engine.unrecorded == 0).await;
     stream.send_run(&sample(1, SHORT_DURATION)).await;
     stream.send_run(&sample(2, SHORT_DURATION)).await;
     assert_eq!(stream.next_report().await, succeeded(2));
@@ -222,26 +200,13 @@ async fn undecodable_run_fails_and_invalid_messages_are_ignored() {
     let (_play, mut stream) = WorkerHarness::connect(4).await;
     let mut strange = job_to_wire(&sample(1, SHORT_DURATION));
     strange.action = Default::default();
-    let nameless = pb::Run {
-        attempt: None,
-        ..strange.clone()
-    };
+    let nameless = pb::Run { attempt: None, ..strange.clone() };
     let empty = pb::Attempt { run: None, token: None };
     stream.send(message_with(|m| m.runs = vec![nameless, strange])).await;
-    assert_eq!(
-        stream.next_report().await,
-        WorkerReport::Completed(1, pb::Verdict::Failure)
-    );
+    assert_eq!(stream.next_report().await, WorkerReport::Completed(1, pb::Verdict::Failure));
     stream.acknowledge(u64::MAX).await;
     let (granted, kills, recorded) = (vec![empty], vec![empty], vec![empty]);
-    stream
-        .send(pb::ToWorker {
-            granted,
-            kills,
-            recorded,
-            ..Default::default()
-        })
-        .await;
+    stream.send(pb::ToWorker { granted, kills, recorded, ..Default::default() }).await;
     stream.welcome(pb::ToWorker::default()).await;
     stream.send_run(&sample(2, SHORT_DURATION)).await;
     assert_eq!(stream.next_report().await, succeeded(2));
@@ -284,9 +249,7 @@ async fn large_reports_are_split_into_bounded_batches() {
 #[tokio::test(start_paused = true)]
 async fn output_is_read_through_the_stream() {
     let (_play, mut stream) = WorkerHarness::connect(4).await;
-    stream
-        .send_run(&shell_job(1, "echo first; read line; echo never"))
-        .await;
+    stream.send_run(&shell_job(1, "echo first; read line; echo never")).await;
     let request = |request, offset, wait_ms| pb::OutputRequest {
         request,
         run: Some(sched_proto::v1::RunId { task: 7, number: 1 }),
@@ -302,13 +265,7 @@ async fn output_is_read_through_the_stream() {
     while chunks.len() < 3 {
         for said in stream.next_reports().await.unwrap() {
             let WorkerReport::Output(chunk) = said else { continue };
-            chunks.push((
-                chunk.request,
-                chunk.status(),
-                chunk.data.to_vec(),
-                chunk.next_offset,
-                chunk.end,
-            ));
+            chunks.push((chunk.request, chunk.status(), chunk.data.to_vec(), chunk.next_offset, chunk.end));
         }
     }
     chunks.sort_by_key(|chunk| chunk.0);
@@ -322,8 +279,6 @@ async fn output_is_read_through_the_stream() {
     let mut unknown = request(4, 0, 0);
     unknown.run = Some(sched_proto::v1::RunId { task: 99, number: 1 });
     stream.send(message_with(|m| m.output_requests = vec![unknown])).await;
-    let WorkerReport::Output(chunk) = stream.next_report().await else {
-        panic!("no output")
-    };
+    let WorkerReport::Output(chunk) = stream.next_report().await else { panic!("no output") };
     assert_eq!((chunk.request, chunk.status()), (4, pb::OutputStatus::NotFound));
 }

@@ -49,10 +49,7 @@ pub(crate) fn token(index: u64) -> AttemptToken {
 
 /// A journal that writes at once: paused time would run ahead of a thread.
 pub(crate) fn inline_journal_options() -> JournalOptions {
-    JournalOptions {
-        inline: true,
-        ..JournalOptions::default()
-    }
+    JournalOptions { inline: true, ..JournalOptions::default() }
 }
 
 /// Run `n` of task 7 under token `n`.
@@ -73,10 +70,7 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
         lease: Duration::from_secs(10),
         only_follows: false,
         last_result: Vec::new(),
-        rules: NamespaceRules {
-            users: AllowList::ANY,
-            ..NamespaceRules::default()
-        },
+        rules: NamespaceRules { users: AllowList::ANY, ..NamespaceRules::default() },
         secrets: Secrets::default(),
         try_number: 1,
         trace: None,
@@ -107,10 +101,7 @@ pub(crate) fn shell_job(n: u64, script: &str) -> Job {
 }
 
 pub(crate) fn secret(name: &str, prefix: &str) -> SecretRef {
-    SecretRef {
-        name: name.to_owned(),
-        prefix: prefix.to_owned(),
-    }
+    SecretRef { name: name.to_owned(), prefix: prefix.to_owned() }
 }
 
 pub(crate) fn secrets(values: &[(&str, &'static str)]) -> Secrets {
@@ -183,10 +174,7 @@ impl RunnerHarness {
         // The first of many tests installs it for all.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let dir = tempfile::tempdir().unwrap();
-        let surroundings = BaseEnvironment {
-            path: "/usr/bin:/bin".into(),
-            lang: "C".into(),
-        };
+        let surroundings = BaseEnvironment { path: "/usr/bin:/bin".into(), lang: "C".into() };
         let users = CommandUsers::in_folder(dir.path(), "/nowhere/x", "me");
         let outside = Arc::new(DetachedAttempts::open(dir.path()).unwrap());
         let (_, cluster) = watch::channel("c1".to_owned());
@@ -208,10 +196,7 @@ impl RunnerHarness {
             outside,
             tracer: Tracer::default(),
         };
-        Self {
-            dir,
-            runner: Arc::new(runner),
-        }
+        Self { dir, runner: Arc::new(runner) }
     }
 
     pub(crate) async fn run(&self, job: &Job) -> RunResult {
@@ -280,10 +265,7 @@ impl Connection for FakeConnection {
                 confirm: true,
             };
             self.1.send(stream).await.map_err(|e| e.to_string())?;
-            Ok(OpenLeaderStream {
-                tx: to_leader,
-                rx: ReceiverStream::new(from_leader).boxed(),
-            })
+            Ok(OpenLeaderStream { tx: to_leader, rx: ReceiverStream::new(from_leader).boxed() })
         }
         .boxed()
     }
@@ -338,12 +320,7 @@ impl WorkerHarness {
         options.labels.insert("zone".to_owned(), "x".to_owned());
         let (tx, streams) = mpsc::channel(16);
         let worker = start(options, Arc::new(Network(tx)), journal).unwrap();
-        Self {
-            worker,
-            leader,
-            streams,
-            dir,
-        }
+        Self { worker, leader, streams, dir }
     }
 
     /// Kills the worker as a crash of its process would, and returns its folder.
@@ -437,11 +414,7 @@ impl Stream {
             heartbeat_ms: 2_000,
             cluster: String::new(),
         };
-        self.send(pb::ToWorker {
-            welcome: Some(welcome),
-            ..said
-        })
-        .await;
+        self.send(pb::ToWorker { welcome: Some(welcome), ..said }).await;
     }
 
     /// Returns the numbers of the attempts that Hello named.
@@ -523,19 +496,12 @@ fn reports_from_batch(batch: pb::FromWorker) -> Vec<WorkerReport> {
         said.push(WorkerReport::WantsGrant(index(Some(request))));
     }
     for completed in batch.completed {
-        said.push(WorkerReport::Completed(
-            index(completed.attempt),
-            completed.result.unwrap().verdict(),
-        ));
+        said.push(WorkerReport::Completed(index(completed.attempt), completed.result.unwrap().verdict()));
     }
     for nack in batch.nacks {
         said.push(WorkerReport::Nack(index(nack.attempt), nack.reason));
     }
     said.extend(batch.output.into_iter().map(WorkerReport::Output));
-    said.extend(
-        batch
-            .goodbye
-            .map(|goodbye| WorkerReport::Goodbye { empty: goodbye.empty }),
-    );
+    said.extend(batch.goodbye.map(|goodbye| WorkerReport::Goodbye { empty: goodbye.empty }));
     said
 }

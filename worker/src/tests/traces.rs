@@ -4,11 +4,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::net::TcpListener;
 
 fn span(trace: u128, sampled: bool) -> Span {
-    let context = TraceContext {
-        trace,
-        span: 0x0102_0304_0506_0708,
-        sampled,
-    };
+    let context = TraceContext { trace, span: 0x0102_0304_0506_0708, sampled };
     Span {
         context,
         parent: Some(context.child(b"parent")),

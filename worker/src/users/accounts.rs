@@ -29,10 +29,7 @@ impl UserCache {
 
     /// Whether [`find`](Self::find) needs no lookup.
     pub(crate) fn has(&self, name: &str) -> bool {
-        self.0
-            .lock()
-            .get(name)
-            .is_some_and(|(until, _)| time_since_boot() < *until)
+        self.0.lock().get(name).is_some_and(|(until, _)| time_since_boot() < *until)
     }
 
     fn find_with(
@@ -71,11 +68,7 @@ impl User {
     pub(crate) fn without_account(name: String, id: u32) -> Self {
         Self {
             name,
-            credentials: Credentials {
-                uid: id,
-                gid: id,
-                groups: vec![id],
-            },
+            credentials: Credentials { uid: id, gid: id, groups: vec![id] },
             home: HOME_DEFAULT.into(),
             has_account: false,
         }
@@ -97,9 +90,7 @@ pub(crate) fn find(name: &str) -> Result<User, String> {
     match unistd::User::from_uid(Uid::from_raw(uid)).map_err(|e| lookup_error(name, e))? {
         Some(user) => look_up_user_groups(user),
         None if is_id_unused(uid) => Ok(User::without_account(name.to_owned(), uid)),
-        None => Err(format!(
-            "there is no user {name} on this worker, and it would get the rights of the group {name}"
-        )),
+        None => Err(format!("there is no user {name} on this worker, and it would get the rights of the group {name}")),
     }
 }
 

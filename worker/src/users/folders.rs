@@ -48,11 +48,7 @@ impl WorkFolders {
         {
             return Err(e);
         }
-        Ok(Self {
-            default,
-            others,
-            reserving: Mutex::default(),
-        })
+        Ok(Self { default, others, reserving: Mutex::default() })
     }
 
     /// Lets other users pass through the folders from `top` down to the work folders. They can list none of them, and all else in them is
@@ -96,11 +92,7 @@ impl WorkFolders {
     /// Returns folders of which only that of the default namespace is used.
     #[cfg(test)]
     pub(crate) fn with_default_dir(default: &Path) -> Self {
-        Self {
-            default: default.to_owned(),
-            others: default.join("namespaces"),
-            reserving: Mutex::default(),
-        }
+        Self { default: default.to_owned(), others: default.join("namespaces"), reserving: Mutex::default() }
     }
 
     /// Returns the folder of the default namespace.
@@ -110,11 +102,7 @@ impl WorkFolders {
 
     /// Returns the folder of a namespace, which need not exist.
     pub(crate) fn path(&self, namespace: &str) -> PathBuf {
-        if namespace == DEFAULT_NAMESPACE {
-            self.default.clone()
-        } else {
-            self.others.join(folder_name(namespace))
-        }
+        if namespace == DEFAULT_NAMESPACE { self.default.clone() } else { self.others.join(folder_name(namespace)) }
     }
 
     /// Returns the folder of a namespace and creates it if it is missing. It belongs to `owner`, or else to the
@@ -195,18 +183,12 @@ mod tests {
         let folders = WorkFolders::create(dir.path()).unwrap();
         let worker = dir.path();
         assert_eq!(folders.get_or_create("default", None).unwrap(), worker.join("work"));
-        assert_eq!(
-            folders.get_or_create("shop-1", None).unwrap(),
-            worker.join("namespaces/shop-1")
-        );
+        assert_eq!(folders.get_or_create("shop-1", None).unwrap(), worker.join("namespaces/shop-1"));
         let long = "x".repeat(200);
         let mut found = std::collections::BTreeSet::new();
         for strange in ["..", "../work", "a/b", "~1", "ä", ".hidden", &long] {
             let folder = folders.get_or_create(strange, None).unwrap();
-            assert!(
-                folder.is_dir() && folder.parent() == Some(worker.join("namespaces").as_path()),
-                "{strange}"
-            );
+            assert!(folder.is_dir() && folder.parent() == Some(worker.join("namespaces").as_path()), "{strange}");
             assert!(found.insert(folder), "{strange}");
         }
     }

@@ -113,9 +113,7 @@ impl AttemptFile {
         if self.0.read_at(&mut magic, 0)? < HEADER_FIELD_BYTES || magic != *MAGIC {
             return Ok(None);
         }
-        let Some(description) = self
-            .read_header_field(HeaderField::Record)
-            .filter(|cell| cell >> 32 < OUTPUT_OFFSET)
+        let Some(description) = self.read_header_field(HeaderField::Record).filter(|cell| cell >> 32 < OUTPUT_OFFSET)
         else {
             return Ok(None);
         };
@@ -195,14 +193,12 @@ impl AttemptFile {
 
     pub(crate) fn set_usage(&self, cpu_ms: u64, memory_peak_bytes: u64) -> io::Result<()> {
         let cells = [cpu_ms, memory_peak_bytes].map(encode_header_field);
-        self.0
-            .write_all_at(cells.as_flattened(), header_field_offset(HeaderField::CpuMs))
+        self.0.write_all_at(cells.as_flattened(), header_field_offset(HeaderField::CpuMs))
     }
 
     /// Returns the processor time in milliseconds and the peak memory in bytes, once the process has ended.
     pub fn usage(&self) -> Option<(u64, u64)> {
-        self.read_header_field(HeaderField::CpuMs)
-            .zip(self.read_header_field(HeaderField::MemoryPeakBytes))
+        self.read_header_field(HeaderField::CpuMs).zip(self.read_header_field(HeaderField::MemoryPeakBytes))
     }
 
     /// Records the end, at a time since boot.
@@ -212,8 +208,7 @@ impl AttemptFile {
             ProcessEnd::NotStarted(error) => 1 << 32 | u64::from(error.cast_unsigned()),
         };
         let cells = [encode_header_field(millis(at)), encode_header_field(end)];
-        self.0
-            .write_all_at(cells.as_flattened(), header_field_offset(HeaderField::EndedAt))
+        self.0.write_all_at(cells.as_flattened(), header_field_offset(HeaderField::EndedAt))
     }
 
     /// Returns how the process has ended, and when, as time since boot.
@@ -224,10 +219,7 @@ impl AttemptFile {
             0 => ProcessEnd::Exited(number),
             _ => ProcessEnd::NotStarted(number),
         };
-        Some((
-            end,
-            Duration::from_millis(self.read_header_field(HeaderField::EndedAt)?),
-        ))
+        Some((end, Duration::from_millis(self.read_header_field(HeaderField::EndedAt)?)))
     }
 
     /// Returns the next part of the output with its offset, or `None` if there is no more yet. The offset is later than `from` if the bytes
@@ -249,10 +241,7 @@ impl AttemptFile {
             let (at, room) = locate_output(from);
             let mut part = vec![0; (length - from).min(room) as usize];
             self.0.read_exact_at(&mut part, at)?;
-            if self
-                .read_header_field(HeaderField::Output)
-                .is_some_and(|length| first_kept(from, length) == from)
-            {
+            if self.read_header_field(HeaderField::Output).is_some_and(|length| first_kept(from, length) == from) {
                 return Ok(Some((from, part)));
             }
             // The supervisor has overtaken this read. The margin keeps it from doing so again.
@@ -266,16 +255,13 @@ impl AttemptFile {
     }
 
     fn write_header_field(&self, cell: HeaderField, value: u64) -> io::Result<()> {
-        self.0
-            .write_all_at(&encode_header_field(value), header_field_offset(cell))
+        self.0.write_all_at(&encode_header_field(value), header_field_offset(cell))
     }
 
     fn read_header_field(&self, cell: HeaderField) -> Option<u64> {
         for _ in 0..HEADER_FIELD_READ_TRIES_MAX {
             let mut halves = [[0; 8]; 2];
-            self.0
-                .read_exact_at(halves.as_flattened_mut(), header_field_offset(cell))
-                .ok()?;
+            self.0.read_exact_at(halves.as_flattened_mut(), header_field_offset(cell)).ok()?;
             match halves.map(u64::from_le_bytes) {
                 [0, 0] => return None,
                 [value, check] if value == !check => return Some(value),
@@ -316,10 +302,9 @@ impl Appender {
 fn locate_output(offset: u64) -> (u64, u64) {
     let (at, end) = match offset.checked_sub(OUTPUT_HEAD_BYTES) {
         None => (offset, OUTPUT_HEAD_BYTES),
-        Some(later) => (
-            OUTPUT_HEAD_BYTES + later % OUTPUT_RING_BUFFER_BYTES,
-            OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES,
-        ),
+        Some(later) => {
+            (OUTPUT_HEAD_BYTES + later % OUTPUT_RING_BUFFER_BYTES, OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES)
+        }
     };
     (OUTPUT_OFFSET + at, (end - at).min(CHUNK_BYTES as u64))
 }
@@ -367,8 +352,7 @@ mod tests {
         file.set_order(SupervisorCommand::Kill(StopReason::Leaving)).unwrap();
         Appender::default().append(&file, b"four");
         file.set_stop_reason(StopReason::Limit).unwrap();
-        file.set_process_end(ProcessEnd::NotStarted(8), Duration::from_millis(7))
-            .unwrap();
+        file.set_process_end(ProcessEnd::NotStarted(8), Duration::from_millis(7)).unwrap();
         file.set_process_id(Pid::from_raw(9).unwrap()).unwrap();
         file.set_usage(10, 11).unwrap();
         let mut bytes = vec![0; (16 << 20) + 4];
@@ -386,19 +370,12 @@ mod tests {
     #[test]
     fn reused_attempt_file_has_no_state_of_previous_attempt() {
         let file = file();
-        file.set_process_end(ProcessEnd::Exited(-3), Duration::from_secs(1))
-            .unwrap();
+        file.set_process_end(ProcessEnd::Exited(-3), Duration::from_secs(1)).unwrap();
         file.set_stop_reason(StopReason::Contact).unwrap();
-        assert_eq!(
-            file.process_end(),
-            Some((ProcessEnd::Exited(-3), Duration::from_secs(1)))
-        );
+        assert_eq!(file.process_end(), Some((ProcessEnd::Exited(-3), Duration::from_secs(1))));
         file.initialize_with_record(b"new").unwrap();
         assert_eq!(file.record().unwrap().unwrap(), b"new");
-        assert_eq!(
-            (file.process_end(), file.stop_reason(), file.order()),
-            (None, None, None)
-        );
+        assert_eq!((file.process_end(), file.stop_reason(), file.order()), (None, None, None));
     }
 
     #[test]
@@ -426,10 +403,7 @@ mod tests {
         late.chunks(100_003).for_each(|part| appender.append(&file, part));
         let end = text.len() - 8 * MIB;
         assert!(all_output(&file) == [(0, text[..8 * MIB].to_vec()), (end as u64, text[end..].to_vec())]);
-        assert_eq!(
-            file.0.metadata().unwrap().len(),
-            OUTPUT_OFFSET + OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES
-        );
+        assert_eq!(file.0.metadata().unwrap().len(), OUTPUT_OFFSET + OUTPUT_HEAD_BYTES + OUTPUT_RING_BUFFER_BYTES);
     }
 
     #[test]

@@ -33,9 +33,7 @@ impl CgroupVersion {
 
     /// Returns the version with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        [CgroupVersion::V1, CgroupVersion::V2]
-            .into_iter()
-            .find(|version| version.name() == name)
+        [CgroupVersion::V1, CgroupVersion::V2].into_iter().find(|version| version.name() == name)
     }
 
     /// Returns the file that moves the writing process into the cgroup. For version 1 it moves only the writing thread, which avoids
@@ -83,9 +81,7 @@ impl RunCgroup {
     pub fn create(&self) -> io::Result<File> {
         // Creates the worker's cgroup too: an earlier worker on the same data folder may just have removed it.
         fs::create_dir_all(&self.dir)?;
-        File::options()
-            .write(true)
-            .open(self.dir.join(self.version.join_file()))
+        File::options().write(true).open(self.dir.join(self.version.join_file()))
     }
 
     /// Returns whether the cgroup has no processes.
@@ -130,9 +126,7 @@ impl RunCgroup {
         let mut dirs = vec![self.dir.clone()];
         while let Some(dir) = dirs.pop() {
             let list = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
-            list.lines()
-                .filter_map(|line| Pid::from_raw(line.trim().parse().ok()?))
-                .for_each(&mut *action);
+            list.lines().filter_map(|line| Pid::from_raw(line.trim().parse().ok()?)).for_each(&mut *action);
             dirs.extend(subfolders(&dir));
         }
     }

@@ -151,12 +151,7 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
                 left = Duration::ZERO;
             }
             // A start that is still under way fails once the container is gone.
-            Ok(State::Created) => drop(call_engine(
-                &spec.engine,
-                "DELETE",
-                &format!("{path}?force=1"),
-                ANSWER_TIMEOUT,
-            )),
+            Ok(State::Created) => drop(call_engine(&spec.engine, "DELETE", &format!("{path}?force=1"), ANSWER_TIMEOUT)),
             // Neither engine nor worker are there any more.
             Err(_) if file.is_deleted() => return,
             Err(_) => {}
@@ -215,31 +210,20 @@ mod tests {
             container: "c1".to_owned(),
             until: Some(secs(200)),
             grace: secs(5),
-            lease: Some(Lease {
-                since: secs(100),
-                length: secs(10),
-            }),
+            lease: Some(Lease { since: secs(100), length: secs(10) }),
         }
     }
 
     #[test]
     fn arguments_survive_a_round_trip() {
-        let without = ContainerSpec {
-            until: None,
-            lease: None,
-            ..spec()
-        };
+        let without = ContainerSpec { until: None, lease: None, ..spec() };
         for spec in [spec(), without] {
             let args = spec.encode();
             assert!(is_container_arg(args.first()));
             assert_eq!(ContainerSpec::decode(args.into_iter().skip(1)), Some(spec));
         }
         for invalid in [&["x"][..], &["what=1"], &["until_ms=x", "container=c"], &[]] {
-            assert_eq!(
-                ContainerSpec::decode(invalid.iter().map(OsString::from)),
-                None,
-                "{invalid:?}"
-            );
+            assert_eq!(ContainerSpec::decode(invalid.iter().map(OsString::from)), None, "{invalid:?}");
         }
     }
 
@@ -247,39 +231,20 @@ mod tests {
     fn earliest_deadline_applies_and_lease_renewal_postpones_it() {
         let mut spec = spec();
         assert_eq!(spec.due_stop_reason_and_grace(secs(105)), None);
-        assert_eq!(
-            spec.due_stop_reason_and_grace(secs(107)),
-            Some((StopReason::Contact, secs(1)))
-        );
+        assert_eq!(spec.due_stop_reason_and_grace(secs(107)), Some((StopReason::Contact, secs(1))));
         for since in [196, 100] {
             spec.lease.as_mut().unwrap().renew(secs(since));
         }
-        assert_eq!(
-            spec.due_stop_reason_and_grace(secs(199)),
-            None,
-            "an earlier contact changes nothing"
-        );
-        assert_eq!(
-            spec.due_stop_reason_and_grace(secs(200)),
-            Some((StopReason::Limit, secs(5)))
-        );
+        assert_eq!(spec.due_stop_reason_and_grace(secs(199)), None, "an earlier contact changes nothing");
+        assert_eq!(spec.due_stop_reason_and_grace(secs(200)), Some((StopReason::Limit, secs(5))));
     }
 
     #[test]
     fn container_state_is_parsed_from_docker_and_podman() {
         for (description, state) in [
-            (
-                r#"{"Args":["\"State\":{\"Status\":\"exited\""],"State":{"Status":"running","Pid":1}}"#,
-                State::Running,
-            ),
-            (
-                r#"{"State":{"OciVersion":"1.0.2-dev","Status":"created"}}"#,
-                State::Created,
-            ),
-            (
-                r#"{"State":{"Status":"exited","Health":{"Status":"starting"}}}"#,
-                State::Over,
-            ),
+            (r#"{"Args":["\"State\":{\"Status\":\"exited\""],"State":{"Status":"running","Pid":1}}"#, State::Running),
+            (r#"{"State":{"OciVersion":"1.0.2-dev","Status":"created"}}"#, State::Created),
+            (r#"{"State":{"Status":"exited","Health":{"Status":"starting"}}}"#, State::Over),
             ("", State::Running),
         ] {
             assert_eq!(parse_state(description), state, "{description}");
@@ -296,11 +261,7 @@ mod tests {
                 let mut stream = stream.unwrap();
                 let mut request = [0; 1024];
                 let length = stream.read(&mut request).unwrap();
-                let line = String::from_utf8_lossy(&request[..length])
-                    .lines()
-                    .next()
-                    .unwrap_or_default()
-                    .to_owned();
+                let line = String::from_utf8_lossy(&request[..length]).lines().next().unwrap_or_default().to_owned();
                 let answer = match line.starts_with("GET") {
                     true => format!(
                         "HTTP/1.0 200 OK\r\n\r\n{{\"State\":{{\"Status\":\"{}\"",

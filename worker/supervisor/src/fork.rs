@@ -47,15 +47,7 @@ pub(crate) fn reset_signal_actions() {
     let action = [0_u64; 4];
     for signal in (1..=libc::SIGRTMAX()).filter(|signal| *signal != libc::SIGPIPE) {
         // SAFETY: the call only reads the action, and the default one runs no code. It fails for signals that cannot be changed.
-        unsafe {
-            libc::syscall(
-                libc::SYS_rt_sigaction,
-                signal,
-                action.as_ptr(),
-                0_usize,
-                size_of::<u64>(),
-            )
-        };
+        unsafe { libc::syscall(libc::SYS_rt_sigaction, signal, action.as_ptr(), 0_usize, size_of::<u64>()) };
     }
 }
 
@@ -67,9 +59,7 @@ pub(crate) fn unblock_signals() -> io::Result<()> {
 /// Blocks only the signals that cause a core dump.
 pub(crate) fn block_core_signals() -> io::Result<()> {
     use libc::{SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ};
-    set_blocked_signals(&[
-        SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ,
-    ])
+    set_blocked_signals(&[SIGABRT, SIGBUS, SIGFPE, SIGILL, SIGQUIT, SIGSEGV, SIGSYS, SIGTRAP, SIGXCPU, SIGXFSZ])
 }
 
 fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {

@@ -40,10 +40,7 @@ impl SecretRedactor {
         let values: BTreeSet<&[u8]> = values.into_iter().map(<[u8]>::trim_ascii_end).collect();
         let scanners = [Plain, Percent, Json, Base64, Hex].map(|spelling| Scanner::new(spelling, &values));
         let scanners = scanners.into_iter().filter(|scanner| !scanner.patterns.is_empty());
-        Self {
-            scanners: scanners.collect(),
-            ..Self::default()
-        }
+        Self { scanners: scanners.collect(), ..Self::default() }
     }
 
     /// Takes the next part of the text, and returns what can be shown so far.
@@ -73,10 +70,7 @@ impl SecretRedactor {
     /// Returns other bytes without secrets. The text so far is not affected.
     pub fn redact_other(&self, bytes: &[u8]) -> Vec<u8> {
         let restart = |scanner: &Scanner| Scanner::for_patterns(scanner.spelling, scanner.patterns.clone());
-        let mut fresh = Self {
-            scanners: self.scanners.iter().map(restart).collect(),
-            ..Self::default()
-        };
+        let mut fresh = Self { scanners: self.scanners.iter().map(restart).collect(), ..Self::default() };
         [fresh.redact_chunk(bytes), fresh.finish()].concat()
     }
 
@@ -145,16 +139,7 @@ impl Scanner {
     }
 
     fn for_patterns(spelling: Spelling, patterns: Arc<Patterns>) -> Self {
-        Self {
-            spelling,
-            patterns,
-            node: ROOT,
-            marked: 0..0,
-            position: 0,
-            starts: Vec::new(),
-            digits: 0,
-            gap: 0,
-        }
+        Self { spelling, patterns, node: ROOT, marked: 0..0, position: 0, starts: Vec::new(), digits: 0, gap: 0 }
     }
 
     /// Marks the secrets that end in the new part of `held`, which begins at `offset`. Returns the number of its bytes that no later secret
@@ -295,9 +280,7 @@ impl Patterns {
     fn new(texts: impl Iterator<Item = Vec<u8>>) -> Self {
         let mut tree = Self(vec![Node::default()]);
         for text in texts {
-            let last = text
-                .iter()
-                .fold(ROOT, |parent, byte| tree.get_or_add_child(parent, *byte));
+            let last = text.iter().fold(ROOT, |parent, byte| tree.get_or_add_child(parent, *byte));
             tree.0[last as usize].found = tree.node(last).depth;
         }
         let mut parents = VecDeque::from_iter(tree.children(ROOT));
@@ -391,19 +374,11 @@ mod tests {
             (&["-0123456789-", "12345678"], ".-0123456789-.", ".***."),
             (&["-0123456789-", "12345678"], ".-0123456789.", ".-0***9."),
             (&["short"], "short", "short"),
-            (
-                &["first line\r\n  second line\n}"],
-                "> first line\n> second line\n> }",
-                "> ***\n> ***\n> }",
-            ),
+            (&["first line\r\n  second line\n}"], "> first line\n> second line\n> }", "> ***\n> ***\n> }"),
         ];
         for (secrets, text, expected) in table {
             for step in 1..=text.len() {
-                assert_eq!(
-                    redact_in_chunks(secrets, text.as_bytes(), step),
-                    expected,
-                    "{secrets:?} by {step}"
-                );
+                assert_eq!(redact_in_chunks(secrets, text.as_bytes(), step), expected, "{secrets:?} by {step}");
             }
         }
     }
@@ -416,10 +391,7 @@ mod tests {
                 let text = format!("{before}{secret}{after}");
                 for encoded in [BASE64.encode(text.as_bytes()), BASE64URL.encode(text.as_bytes())] {
                     let shown = redact_in_chunks(&[secret], encoded.as_bytes(), 5);
-                    assert!(
-                        shown.contains("***") && shown.len() <= encoded.len() - 12,
-                        "{text}: {shown}"
-                    );
+                    assert!(shown.contains("***") && shown.len() <= encoded.len() - 12, "{text}: {shown}");
                 }
             }
         }

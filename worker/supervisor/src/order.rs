@@ -16,9 +16,7 @@ pub enum StopReason {
 impl StopReason {
     /// Returns the reason with this number.
     pub fn from_code(code: u64) -> Option<Self> {
-        [Self::Cancelled, Self::Leaving, Self::Contact, Self::Limit]
-            .into_iter()
-            .find(|why| *why as u64 == code)
+        [Self::Cancelled, Self::Leaving, Self::Contact, Self::Limit].into_iter().find(|why| *why as u64 == code)
     }
 }
 

@@ -25,14 +25,8 @@ pub const SESSION_FAILED_ERRNO: Errno = Errno::KEYREJECTED;
 /// Time for the modules, which may ask a directory service. Other starts can wait behind this one.
 const TIMEOUT_S: u32 = 20;
 /// The limits of a user that could end or block a supervisor.
-const RESTORED_LIMITS: [Resource; 6] = [
-    Resource::As,
-    Resource::Cpu,
-    Resource::Data,
-    Resource::Fsize,
-    Resource::Nofile,
-    Resource::Stack,
-];
+const RESTORED_LIMITS: [Resource; 6] =
+    [Resource::As, Resource::Cpu, Resource::Data, Resource::Fsize, Resource::Nofile, Resource::Stack];
 
 // From `security/_pam_types.h`.
 const PAM_SUCCESS: c_int = 0;
@@ -86,10 +80,7 @@ impl Session {
             limits: RESTORED_LIMITS.map(|resource| (resource, getrlimit(resource))),
             nice: getpriority_process(None)?,
         };
-        let conversation = Conversation {
-            answer: refuse_questions,
-            data: ptr::null_mut(),
-        };
+        let conversation = Conversation { answer: refuse_questions, data: ptr::null_mut() };
         // SAFETY: the types are those of `security/pam_appl.h`. The library copies the texts and the conversation.
         unsafe {
             type Start = unsafe extern "C" fn(*const c_char, *const c_char, &Conversation, &mut Handle) -> c_int;
@@ -102,8 +93,7 @@ impl Session {
             // The origin by which rules of `pam_access` name jobs of cron.
             this.function::<SetItem>(c"pam_set_item")?(this.handle, PAM_TTY, c"cron".as_ptr());
         }
-        this.call(c"pam_acct_mgmt", PAM_SILENT)
-            .map_err(|_| ACCOUNT_REFUSED_ERRNO)?;
+        this.call(c"pam_acct_mgmt", PAM_SILENT).map_err(|_| ACCOUNT_REFUSED_ERRNO)?;
         // Cron ignores this result, too.
         let _ = this.call(c"pam_setcred", PAM_SILENT | PAM_ESTABLISH_CRED);
         this.call(c"pam_open_session", PAM_SILENT)?;
@@ -183,10 +173,7 @@ impl Timeout {
         WORKER_SOCKET.store(worker, Ordering::Relaxed);
         // SAFETY: the handler calls only functions that are safe in a signal handler. A new program gets the default action.
         unsafe {
-            libc::signal(
-                libc::SIGALRM,
-                report_timeout as extern "C" fn(c_int) as libc::sighandler_t,
-            );
+            libc::signal(libc::SIGALRM, report_timeout as extern "C" fn(c_int) as libc::sighandler_t);
             libc::alarm(TIMEOUT_S);
         }
         Self
@@ -205,11 +192,7 @@ extern "C" fn report_timeout(_: c_int) {
     let message = b"failed 129\n";
     // SAFETY: both calls are safe in a signal handler, and a write to -1 does nothing.
     unsafe {
-        libc::write(
-            WORKER_SOCKET.load(Ordering::Relaxed),
-            message.as_ptr().cast(),
-            message.len(),
-        );
+        libc::write(WORKER_SOCKET.load(Ordering::Relaxed), message.as_ptr().cast(), message.len());
         libc::_exit(libc::EXIT_FAILURE);
     }
 }

@@ -93,11 +93,7 @@ impl PreExec {
     /// started it ends.
     #[must_use]
     pub fn with_supervisor(self, cgroup: Option<OwnedFd>) -> Self {
-        Self {
-            parent: Some(getpid()),
-            cgroup,
-            ..self
-        }
+        Self { parent: Some(getpid()), cgroup, ..self }
     }
 
     /// Applies the settings to this process, which must start its program next. Allocates nothing and takes no lock.
@@ -149,13 +145,7 @@ impl PreExec {
 /// Gives this process a session keyring of its own. Otherwise all commands would share the keyring of the worker's service.
 fn leave_session_keyring() {
     // SAFETY: the call reads no memory without a name. It fails where keyrings are disabled, as in containers.
-    unsafe {
-        libc::syscall(
-            libc::SYS_keyctl,
-            libc::KEYCTL_JOIN_SESSION_KEYRING,
-            std::ptr::null::<u8>(),
-        )
-    };
+    unsafe { libc::syscall(libc::SYS_keyctl, libc::KEYCTL_JOIN_SESSION_KEYRING, std::ptr::null::<u8>()) };
 }
 
 /// Changes to the last of the folders that this process may enter.
@@ -195,9 +185,6 @@ fn apply_limits(limits: Limits) -> io::Result<()> {
 /// Sets a resource limit, capped at this process's own hard limit. Only root could exceed that, and should not.
 fn set_capped_rlimit(resource: Resource, soft: u64, hard: u64) -> io::Result<()> {
     let max = getrlimit(resource).maximum.unwrap_or(u64::MAX);
-    let limit = Rlimit {
-        current: Some(soft.min(max)),
-        maximum: Some(hard.min(max)),
-    };
+    let limit = Rlimit { current: Some(soft.min(max)), maximum: Some(hard.min(max)) };
     Ok(setrlimit(resource, limit)?)
 }

@@ -91,35 +91,20 @@ mod tests {
         let line = |name: &str| format!("12 ({name}) S 7 1 1 0 -1 4194304 1 0 0 0 0 0 0 0 20 0 1 0 4711 1 1");
         for name in ["sh", "a) b", "x) Z 1 (y", ""] {
             let stat = ProcessStat::parse(line(name).as_bytes()).unwrap();
-            assert_eq!(
-                (stat.pid, stat.parent, stat.ended, stat.started),
-                (12, 7, false, 4711),
-                "{name}"
-            );
+            assert_eq!((stat.pid, stat.parent, stat.ended, stat.started), (12, 7, false, 4711), "{name}");
         }
         assert!(ProcessStat::parse(b"13 (x) Z 7 0").is_some_and(|stat| stat.ended));
         for invalid in [&b"14"[..], b"", b"x (y) S 1", b"15 (a) S", b"16 (a) S x"] {
-            assert_eq!(
-                ProcessStat::parse(invalid),
-                None,
-                "{}",
-                String::from_utf8_lossy(invalid)
-            );
+            assert_eq!(ProcessStat::parse(invalid), None, "{}", String::from_utf8_lossy(invalid));
         }
     }
 
     #[test]
     fn this_process_is_found_and_a_reused_id_is_not_signalled() {
         let this = rustix::process::getpid().as_raw_pid();
-        let stat = processes(Path::new("/proc"))
-            .unwrap()
-            .find(|stat| stat.pid == this)
-            .unwrap();
+        let stat = processes(Path::new("/proc")).unwrap().find(|stat| stat.pid == this).unwrap();
         assert!(!stat.ended && stat.started > 0);
-        let other = ProcessStat {
-            started: stat.started + 1,
-            ..stat
-        };
+        let other = ProcessStat { started: stat.started + 1, ..stat };
         other.signal(Signal::KILL).unwrap();
     }
 }

@@ -99,13 +99,9 @@ mod tests {
     fn only_complete_requests_are_accepted() {
         let file = |_| OwnedFd::from(File::open("/dev/null").unwrap());
         let files = |count: usize| -> Vec<OwnedFd> { (0..count).map(file).collect() };
-        for (what, count, is_valid) in [
-            (0, 2, true),
-            (HAS_INPUT, 3, true),
-            (0, 1, false),
-            (0, 3, false),
-            (HAS_INPUT, 2, false),
-        ] {
+        for (what, count, is_valid) in
+            [(0, 2, true), (HAS_INPUT, 3, true), (0, 1, false), (0, 3, false), (HAS_INPUT, 2, false)]
+        {
             let unpacked = Files::unpack(what, files(count));
             assert_eq!(unpacked.is_some(), is_valid, "{what} with {count} files");
         }

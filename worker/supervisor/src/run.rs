@@ -76,10 +76,7 @@ pub(crate) fn supervise(
     })?;
     // Only needed if this process is killed.
     let _ = file.set_process_id(main);
-    send(
-        worker,
-        &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()),
-    );
+    send(worker, &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()));
     let limit = spec.time_limit.map(|limit| started + limit);
     // The time limit also ends a start that hangs.
     let is_late = limit.is_some_and(|limit| limit <= clock::time_since_boot());
@@ -94,10 +91,7 @@ pub(crate) fn supervise(
         main,
         keep_processes: spec.keep_processes,
         has_session: session.is_some(),
-        deadlines: Deadlines {
-            lease: spec.lease,
-            limit,
-        },
+        deadlines: Deadlines { lease: spec.lease, limit },
         grace: spec.grace,
         inbox: Vec::new(),
         reaper: Reaper::default(),
@@ -178,10 +172,7 @@ impl Deadlines {
                 (lease.terminate_at(), SupervisorCommand::Terminate(StopReason::Contact)),
             ]
         });
-        lease.chain(
-            self.limit
-                .map(|at| (at, SupervisorCommand::Terminate(StopReason::Limit))),
-        )
+        lease.chain(self.limit.map(|at| (at, SupervisorCommand::Terminate(StopReason::Limit))))
     }
 
     fn due_order(self, now: Duration) -> Option<SupervisorCommand> {
@@ -307,10 +298,7 @@ impl TreeMonitor<'_> {
         let why = self.why.map_or(String::new(), |why| format!(" {}", why as u64));
         // One message wakes the worker only once.
         let idle = if is_empty && !self.has_session { "\nidle" } else { "" };
-        send(
-            self.worker,
-            &format!("ended {status}{why} used {cpu_ms} {memory_bytes}{idle}"),
-        );
+        send(self.worker, &format!("ended {status}{why} used {cpu_ms} {memory_bytes}{idle}"));
     }
 
     /// Does what is due.
@@ -329,21 +317,14 @@ impl TreeMonitor<'_> {
         let others = [last_words, self.kill_at, self.killing.map(|(again, _)| again)];
         let all = self.deadlines.all().map(|(at, _)| at);
         let later = all.chain(others.into_iter().flatten()).filter(|at| *at > now);
-        let longest = if self.is_orphan {
-            ATTEMPT_FILE_POLL_INTERVAL
-        } else {
-            SLEEP_MAX
-        };
+        let longest = if self.is_orphan { ATTEMPT_FILE_POLL_INTERVAL } else { SLEEP_MAX };
         later.fold(now + longest, Duration::min)
     }
 
     /// Waits for the next event, and handles output and orders. What was due at `now` is done.
     fn wait(&mut self, now: Duration) {
         let timeout = self.next_deadline(now).saturating_sub(clock::time_since_boot());
-        let timeout = Timespec {
-            tv_sec: timeout.as_secs().cast_signed(),
-            tv_nsec: timeout.subsec_nanos().into(),
-        };
+        let timeout = Timespec { tv_sec: timeout.as_secs().cast_signed(), tv_nsec: timeout.subsec_nanos().into() };
         let never = || PollFd::from_borrowed_fd(self.ends, PollFlags::empty());
         let mut files = [
             PollFd::from_borrowed_fd(self.ends, PollFlags::IN),
@@ -391,10 +372,7 @@ impl TreeMonitor<'_> {
     }
 
     fn read_attempt_file_updates(&mut self) {
-        let abandoned = self
-            .file
-            .is_deleted()
-            .then_some(SupervisorCommand::Terminate(StopReason::Cancelled));
+        let abandoned = self.file.is_deleted().then_some(SupervisorCommand::Terminate(StopReason::Cancelled));
         self.apply_update(self.file.last_contact(), self.file.order().or(abandoned));
     }
 
@@ -422,10 +400,7 @@ impl TreeMonitor<'_> {
         if order == SupervisorCommand::Kill(why) && self.killing.is_none() {
             self.kill();
         } else if is_first && let Err(e) = self.tree.terminate() {
-            send(
-                self.worker,
-                &format!("warning not all processes were asked to end: {e}"),
-            );
+            send(self.worker, &format!("warning not all processes were asked to end: {e}"));
         }
     }
 
@@ -444,10 +419,7 @@ impl TreeMonitor<'_> {
         if let Err(e) = &killed
             && !std::mem::replace(&mut self.has_failed, true)
         {
-            send(
-                self.worker,
-                &format!("warning not all processes were killed at once: {e}"),
-            );
+            send(self.worker, &format!("warning not all processes were killed at once: {e}"));
         }
         let killed = killed.unwrap_or_default();
         if killed.is_empty() || !killed.is_subset(&self.killed) {
@@ -466,10 +438,8 @@ mod tests {
     #[test]
     fn the_most_urgent_deadline_applies() {
         let s = Duration::from_secs;
-        let (ask, kill) = (
-            SupervisorCommand::Terminate(StopReason::Contact),
-            SupervisorCommand::Kill(StopReason::Contact),
-        );
+        let (ask, kill) =
+            (SupervisorCommand::Terminate(StopReason::Contact), SupervisorCommand::Kill(StopReason::Contact));
         let table = [
             (Some(10), None, 105, None),
             (Some(10), None, 106, Some(ask)),
@@ -478,26 +448,14 @@ mod tests {
             (Some(300), None, 380, Some(ask)),
             (Some(300), None, 390, Some(kill)),
             (None, Some(105), 104, None),
-            (
-                None,
-                Some(105),
-                105,
-                Some(SupervisorCommand::Terminate(StopReason::Limit)),
-            ),
+            (None, Some(105), 105, Some(SupervisorCommand::Terminate(StopReason::Limit))),
             (Some(10), Some(103), 108, Some(kill)),
             (None, None, 1_000_000, None),
         ];
         for (length, limit, now, due) in table {
-            let lease = length.map(|length| Lease {
-                since: s(100),
-                length: s(length),
-            });
+            let lease = length.map(|length| Lease { since: s(100), length: s(length) });
             let limit = limit.map(s);
-            assert_eq!(
-                Deadlines { lease, limit }.due_order(s(now)),
-                due,
-                "{lease:?} {limit:?} at {now}"
-            );
+            assert_eq!(Deadlines { lease, limit }.due_order(s(now)), due, "{lease:?} {limit:?} at {now}");
         }
     }
 }

@@ -90,9 +90,7 @@ pub(crate) fn spawn(
 /// Returns the environment as `name=value`. The last value of a name counts.
 fn build_env_strings<'a>(variables: impl Iterator<Item = &'a (OsString, OsString)>) -> io::Result<Vec<CString>> {
     let by_name: BTreeMap<_, _> = variables.map(|(name, value)| (name, value)).collect();
-    let texts = by_name
-        .iter()
-        .map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
+    let texts = by_name.iter().map(|(name, value)| CString::new([name.as_bytes(), b"=", value.as_bytes()].concat()));
     Ok(texts.collect::<Result<_, _>>()?)
 }
 
@@ -120,20 +118,8 @@ fn kill_unless_started_within(timeout: Duration) {
         (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGKILL);
         time.it_value.tv_sec = (timeout.as_secs() + 1).cast_signed();
         let mut timer: c_int = 0;
-        if libc::syscall(
-            libc::SYS_timer_create,
-            libc::CLOCK_MONOTONIC,
-            &raw mut event,
-            &raw mut timer,
-        ) == 0
-        {
-            libc::syscall(
-                libc::SYS_timer_settime,
-                timer,
-                0,
-                &raw const time,
-                ptr::null_mut::<c_void>(),
-            );
+        if libc::syscall(libc::SYS_timer_create, libc::CLOCK_MONOTONIC, &raw mut event, &raw mut timer) == 0 {
+            libc::syscall(libc::SYS_timer_settime, timer, 0, &raw const time, ptr::null_mut::<c_void>());
         }
     }
 }

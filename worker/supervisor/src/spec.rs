@@ -100,9 +100,7 @@ impl ProcessSpec {
         if let Some(user) = &self.user {
             number("uid", Some(user.uid.into()));
             number("gid", Some(user.gid.into()));
-            user.groups
-                .iter()
-                .for_each(|group| number("group", Some((*group).into())));
+            user.groups.iter().for_each(|group| number("group", Some((*group).into())));
         }
         number("umask", self.umask.map(u64::from));
         number("keep_processes", self.keep_processes.then_some(1));
@@ -165,9 +163,7 @@ impl ProcessSpec {
                 "group" => groups.push(u32::try_from(number()?).ok()?),
                 "umask" => spec.umask = Some(u32::try_from(number()?).ok()?),
                 "entry" => spec.entry = Some(value.into()),
-                "pam_service" => value
-                    .to_str()?
-                    .clone_into(&mut spec.login.get_or_insert_default().service),
+                "pam_service" => value.to_str()?.clone_into(&mut spec.login.get_or_insert_default().service),
                 "pam_user" => value.to_str()?.clone_into(&mut spec.login.get_or_insert_default().user),
                 "keep_processes" => spec.keep_processes = number()? == 1,
                 "cpu_s" => spec.limits.cpu_s = Some(number()?),
@@ -190,9 +186,7 @@ impl ProcessSpec {
         }
         spec.user = uid.zip(gid).map(|(uid, gid)| Credentials { uid, gid, groups });
         spec.lease = since.zip(length).map(|(since, length)| Lease { since, length });
-        spec.argv = texts
-            .map(|text| String::from_utf8(text.to_vec()).ok())
-            .collect::<Option<_>>()?;
+        spec.argv = texts.map(|text| String::from_utf8(text.to_vec()).ok()).collect::<Option<_>>()?;
         (!spec.argv.is_empty()).then_some(spec)
     }
 }
@@ -213,38 +207,21 @@ mod tests {
             argv: vec!["/bin/sh".into(), "--".into(), "a=b".into(), String::new()],
             env: vec![("A".into(), "b=c\n".into()), ("EMPTY".into(), OsString::new())],
             dirs: vec!["/".into(), "/a b/=c".into()],
-            user: Some(Credentials {
-                uid: 34,
-                gid: 35,
-                groups: vec![35, 4],
-            }),
+            user: Some(Credentials { uid: 34, gid: 35, groups: vec![35, 4] }),
             umask: Some(0o27),
             entry: Some("/data/work".into()),
-            login: Some(Login {
-                service: "cron".into(),
-                user: "ann".into(),
-            }),
+            login: Some(Login { service: "cron".into(), user: "ann".into() }),
             keep_processes: true,
-            limits: Limits {
-                cpu_s: Some(1),
-                memory_bytes: Some(u64::MAX),
-                files: Some(3),
-            },
+            limits: Limits { cpu_s: Some(1), memory_bytes: Some(u64::MAX), files: Some(3) },
             time_limit: Some(Duration::from_millis(1500)),
             grace: Duration::from_secs(5),
             starts_by: Some(Duration::from_secs(4)),
-            lease: Some(Lease {
-                since: Duration::from_secs(100),
-                length: Duration::from_secs(10),
-            }),
+            lease: Some(Lease { since: Duration::from_secs(100), length: Duration::from_secs(10) }),
             leaf: Some(RunCgroup::new(CgroupVersion::V2, "/sys/fs/cgroup/x".into())),
             record: vec![0, 255, b'='],
             secrets: vec![Vec::new(), b"a\0b".to_vec()],
         };
-        let bare = ProcessSpec {
-            argv: vec!["true".into()],
-            ..ProcessSpec::default()
-        };
+        let bare = ProcessSpec { argv: vec!["true".into()], ..ProcessSpec::default() };
         for spec in [full, bare] {
             let mut sent = spec.encode().unwrap();
             sent.extend_from_slice(b"kill\n");
@@ -256,17 +233,9 @@ mod tests {
 
     #[test]
     fn invalid_specs_are_refused() {
-        for invalid in [
-            "",
-            "x",
-            "--\0",
-            "dir=x\0",
-            "what=1\0--\0x\0",
-            "uid=-1\0--\0x\0",
-            "env=A\0--\0x\0",
-            "x\0--\0y\0",
-            "--\0y",
-        ] {
+        for invalid in
+            ["", "x", "--\0", "dir=x\0", "what=1\0--\0x\0", "uid=-1\0--\0x\0", "env=A\0--\0x\0", "x\0--\0y\0", "--\0y"]
+        {
             assert_eq!(ProcessSpec::decode(invalid.as_bytes()), None, "{invalid:?}");
         }
         let cut = ProcessSpec::read(&b"\x09\0\0\0--\0x"[..]).unwrap_err();

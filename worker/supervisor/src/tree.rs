@@ -28,10 +28,7 @@ pub(crate) struct ProcessTree {
 impl ProcessTree {
     /// Returns the tree below this process, which must be a subreaper.
     pub(crate) fn new(leaf: Option<RunCgroup>) -> Self {
-        Self {
-            supervisor: getpid(),
-            leaf,
-        }
+        Self { supervisor: getpid(), leaf }
     }
 
     pub(crate) fn cgroup(&self) -> Option<&RunCgroup> {

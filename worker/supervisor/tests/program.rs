@@ -47,11 +47,7 @@ fn supervise(server: &ForkServer, description: &[u8]) -> UnixStream {
 }
 
 fn supervise_with(server: &ForkServer, description: &[u8], (attempt, output): (&File, BorrowedFd<'_>)) -> UnixStream {
-    let files = Files {
-        attempt: attempt.as_fd(),
-        output,
-        input: None,
-    };
+    let files = Files { attempt: attempt.as_fd(), output, input: None };
     let (mut socket, taken) = server.supervise(description, &files, Ok).unwrap();
     socket.set_nonblocking(false).unwrap();
     socket.set_read_timeout(Some(Duration::from_secs(20))).unwrap();
@@ -61,11 +57,7 @@ fn supervise_with(server: &ForkServer, description: &[u8], (attempt, output): (&
 
 /// Returns the files of a request whose attempt file and output do not matter.
 fn placeholder_files(file: BorrowedFd<'_>) -> Files<BorrowedFd<'_>> {
-    Files {
-        attempt: file,
-        output: file,
-        input: None,
-    }
+    Files { attempt: file, output: file, input: None }
 }
 
 /// Returns everything that a supervisor sends until it is idle or ends.
@@ -137,11 +129,7 @@ fn invalid_specs_are_refused_and_start_nothing() {
     for text in ["--\0", "what=1\0--\0/bin/true\0", ""] {
         let length = u32::try_from(text.len()).unwrap().to_le_bytes();
         let lines = read_messages(&supervise(&server(), &[&length[..], text.as_bytes()].concat()));
-        assert_eq!(
-            lines,
-            [format!("failed {}", rustix::io::Errno::INVAL.raw_os_error())],
-            "{text:?}"
-        );
+        assert_eq!(lines, [format!("failed {}", rustix::io::Errno::INVAL.raw_os_error())], "{text:?}");
     }
 }
 
@@ -228,10 +216,7 @@ fn dead_fork_server_starts_nothing_and_is_distinguished_from_dead_supervisor() {
     assert_eq!(error.kind(), ErrorKind::ConnectionReset);
     assert!(!dir.path().join("started").exists());
     let files = placeholder_files(lost.as_fd());
-    assert_eq!(
-        server.supervise(&[0], &files, Ok).unwrap_err().kind(),
-        ErrorKind::BrokenPipe
-    );
+    assert_eq!(server.supervise(&[0], &files, Ok).unwrap_err().kind(), ErrorKind::BrokenPipe);
 
     // The supervisor kills itself with its process. What it has read may have been started.
     let killed = run_and_read_messages(&script("kill -9 $PPID; sleep 60", dir.path()));
@@ -242,10 +227,7 @@ fn dead_fork_server_starts_nothing_and_is_distinguished_from_dead_supervisor() {
 fn orders_are_obeyed_and_the_first_reason_is_reported() {
     let dir = tempfile::tempdir().unwrap();
     let server = server();
-    let spec = ProcessSpec {
-        grace: Duration::from_secs(60),
-        ..script("exec sleep 60", dir.path())
-    };
+    let spec = ProcessSpec { grace: Duration::from_secs(60), ..script("exec sleep 60", dir.path()) };
     // In pieces, and several at once with invalid ones.
     let table = [
         (&["ord", "er 257\n"][..], "ended 15 1"),
@@ -275,11 +257,8 @@ impl Orphan {
         let path = dir.path().join("attempt");
         let locked = File::create_new(&path).unwrap();
         locked.lock().unwrap();
-        let mut spec = ProcessSpec {
-            record: b"record".to_vec(),
-            grace: Duration::from_secs(1),
-            ..script(text, dir.path())
-        };
+        let mut spec =
+            ProcessSpec { record: b"record".to_vec(), grace: Duration::from_secs(1), ..script(text, dir.path()) };
         edit(&mut spec);
         let (server, (_unread, output)) = (server(), std::io::pipe().unwrap());
         let socket = supervise_with(&server, &spec.encode().unwrap(), (&locked, output.as_fd()));
@@ -333,48 +312,30 @@ fn a_process_outlives_its_worker_and_leaves_output_and_status_without_secrets() 
     let (end, why, output) = orphan.result();
     assert_eq!((end, why), (Some(ProcessEnd::Exited(4 << 8)), None));
     let numbers: String = (1..=100_000).map(|number| format!("{number}\n")).collect();
-    assert!(
-        output == format!("before\n{numbers}***\ncorrect"),
-        "{} bytes",
-        output.len()
-    );
+    assert!(output == format!("before\n{numbers}***\ncorrect"), "{} bytes", output.len());
 }
 
 #[test]
 fn orphaned_supervisor_follows_attempt_file_orders_and_deadlines() {
     let stubborn = "trap '' TERM; : > ready; exec sleep 100";
     let orphan = Orphan::new(stubborn, |_| {});
-    orphan
-        .file
-        .set_order(SupervisorCommand::Terminate(StopReason::Leaving))
-        .unwrap();
-    assert_eq!(
-        orphan.result(),
-        (Some(ProcessEnd::Exited(9)), Some(StopReason::Leaving), String::new())
-    );
+    orphan.file.set_order(SupervisorCommand::Terminate(StopReason::Leaving)).unwrap();
+    assert_eq!(orphan.result(), (Some(ProcessEnd::Exited(9)), Some(StopReason::Leaving), String::new()));
 
     let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |_| {});
     std::fs::remove_file(orphan.dir.path().join("attempt")).unwrap();
     assert_eq!(orphan.result().1, Some(StopReason::Cancelled));
 
-    let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| {
-        spec.time_limit = Some(Duration::from_secs(5))
-    });
+    let orphan = Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| spec.time_limit = Some(Duration::from_secs(5)));
     assert_eq!(orphan.result().1, Some(StopReason::Limit));
 }
 
 #[test]
 fn orphaned_run_ends_at_lease_expiry_unless_next_worker_renews() {
     let (since, length) = (time_since_boot(), Duration::from_secs(10));
-    let [renewed, expired] = [(); 2].map(|()| {
-        Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| {
-            spec.lease = Some(Lease { since, length })
-        })
-    });
-    renewed
-        .file
-        .set_last_leader_contact(since + Duration::from_secs(3600))
-        .unwrap();
+    let [renewed, expired] =
+        [(); 2].map(|()| Orphan::new(WAIT_FOR_RELEASE_SCRIPT, |spec| spec.lease = Some(Lease { since, length })));
+    renewed.file.set_last_leader_contact(since + Duration::from_secs(3600)).unwrap();
     assert_eq!(expired.result().1, Some(StopReason::Contact));
     renewed.release_script();
     assert_eq!(renewed.result(), (Some(ProcessEnd::Exited(0)), None, String::new()));
@@ -438,10 +399,7 @@ fn run(text: &str, edit: impl FnOnce(&mut ProcessSpec)) -> (Vec<String>, String)
     let mut spec = script(text, dir.path());
     edit(&mut spec);
     let lines = run_and_read_messages(&spec);
-    (
-        lines,
-        std::fs::read_to_string(dir.path().join("out")).unwrap_or_default(),
-    )
+    (lines, std::fs::read_to_string(dir.path().join("out")).unwrap_or_default())
 }
 
 #[test]
@@ -451,11 +409,7 @@ fn a_process_gets_all_groups_of_its_user_and_the_configured_umask() {
     if !rustix::process::geteuid().is_root() {
         return;
     }
-    let user = Credentials {
-        uid: 65534,
-        gid: 65533,
-        groups: vec![65533, 4, 27],
-    };
+    let user = Credentials { uid: 65534, gid: 65533, groups: vec![65533, 4, 27] };
     let (lines, out) = run("id -u > out; id -G >> out", |spec| spec.user = Some(user));
     assert_eq!(out, "65534\n65533 4 27\n", "{lines:?}");
 }
@@ -468,11 +422,7 @@ fn working_directory_is_last_accessible_candidate() {
     std::fs::create_dir(&home).unwrap();
     let is_root = rustix::process::geteuid().is_root();
     for (dir, user, expected) in [
-        (
-            home.clone(),
-            is_root.then(nobody),
-            if is_root { "/" } else { home.to_str().unwrap() },
-        ),
+        (home.clone(), is_root.then(nobody), if is_root { "/" } else { home.to_str().unwrap() }),
         (home.clone(), None, home.to_str().unwrap()),
         ("/no/such/folder".into(), None, "/"),
     ] {
@@ -530,11 +480,7 @@ fn process_starts_in_work_folder_below_inaccessible_parent() {
         user: Some(nobody()),
         ..script("echo > /dev/stdout && id -u > out", &work)
     });
-    assert_eq!(
-        std::fs::read_to_string(work.join("out")).unwrap(),
-        "65534\n",
-        "{lines:?}"
-    );
+    assert_eq!(std::fs::read_to_string(work.join("out")).unwrap(), "65534\n", "{lines:?}");
 }
 
 /// Runs a script as `nobody` under the system's PAM library, with this configuration. Returns the messages and the file `out`.
@@ -550,28 +496,19 @@ fn run_in_session(configuration: &str, text: &str) -> (Vec<String>, String) {
         std::fs::write(dir.path().join(name), content).unwrap();
     }
     let program = dir.path().join("program");
-    write_wrapper(
-        &program,
-        &format!("unshare --mount sh -c 'mount --bind {folder} /etc/pam.d && exec $0 $1'"),
-    );
+    write_wrapper(&program, &format!("unshare --mount sh -c 'mount --bind {folder} /etc/pam.d && exec $0 $1'"));
     let spec = ProcessSpec {
         user: Some(nobody()),
         umask: Some(0o22),
         env: vec![("PATH".into(), "/usr/bin:/bin".into())],
-        login: Some(Login {
-            service: "jobs".into(),
-            user: "nobody".into(),
-        }),
+        login: Some(Login { service: "jobs".into(), user: "nobody".into() }),
         ..script(text, dir.path())
     };
     let server = ForkServer::start(&program, Path::new("/")).unwrap();
     // To the end of the socket: a supervisor with a session never becomes idle.
     let lines = BufReader::new(supervise(&server, &spec.encode().unwrap())).lines();
     let lines = lines.map(Result::unwrap).collect();
-    (
-        lines,
-        std::fs::read_to_string(dir.path().join("out")).unwrap_or_default(),
-    )
+    (lines, std::fs::read_to_string(dir.path().join("out")).unwrap_or_default())
 }
 
 #[test]
@@ -587,10 +524,9 @@ fn pam_session_gives_variables_and_limits_and_can_refuse_the_start() {
     );
     assert_eq!(out, "yes /usr/bin:/bin 77 5 0022\n", "{lines:?}");
     assert!(lines.last().unwrap().starts_with("ended 0"), "{lines:?}");
-    for (account, session, errno) in [
-        ("deny", "permit", ACCOUNT_REFUSED_ERRNO),
-        ("permit", "deny", SESSION_FAILED_ERRNO),
-    ] {
+    for (account, session, errno) in
+        [("deny", "permit", ACCOUNT_REFUSED_ERRNO), ("permit", "deny", SESSION_FAILED_ERRNO)]
+    {
         let configuration = format!("account required pam_{account}.so\nsession required pam_{session}.so");
         let expected = (vec![format!("failed {}", errno.raw_os_error())], String::new());
         assert_eq!(run_in_session(&configuration, "echo started > out"), expected);
@@ -645,10 +581,7 @@ fn reused_supervisor_leaks_no_state_between_runs() {
 /// Writes a script. Another process does it, because a file that a child of this one has inherited for writing cannot be started.
 fn write_program(path: &Path, text: &str) {
     let mut command = Command::new("/bin/sh");
-    command
-        .args(["-c", "echo \"$1\" > $0; chmod +x $0"])
-        .arg(path)
-        .arg(text);
+    command.args(["-c", "echo \"$1\" > $0; chmod +x $0"]).arg(path).arg(text);
     assert!(command.status().unwrap().success());
 }
 
@@ -658,11 +591,7 @@ fn write_wrapper(path: &Path, command: &str) {
 }
 
 fn nobody() -> Credentials {
-    Credentials {
-        uid: 65534,
-        gid: 65534,
-        groups: vec![65534],
-    }
+    Credentials { uid: 65534, gid: 65534, groups: vec![65534] }
 }
 
 #[test]
@@ -671,10 +600,7 @@ fn a_program_is_found_and_started_as_by_a_shell() {
         // Without `#!`, and with more arguments than the fixed part of the stack holds.
         let program = spec.dirs[0].join("program");
         write_program(&program, "echo $# $A > out; kill -PIPE $$; echo ignored >> out");
-        spec.argv = std::iter::once("program")
-            .chain(std::iter::repeat_n("x", 50_000))
-            .map(str::to_owned)
-            .collect();
+        spec.argv = std::iter::once("program").chain(std::iter::repeat_n("x", 50_000)).map(str::to_owned).collect();
         let path = ("PATH".into(), format!("/nowhere:{}", spec.dirs[0].display()).into());
         spec.env = vec![("A".into(), "first".into()), path, ("A".into(), "last".into())];
     });
@@ -716,15 +642,9 @@ fn supervisor_memory_is_unreadable_for_processes_of_same_user() {
 #[test]
 fn supervisor_with_leftover_processes_is_not_reused() {
     let dir = tempfile::tempdir().unwrap();
-    let keeping = |text| ProcessSpec {
-        keep_processes: true,
-        ..script(text, dir.path())
-    };
+    let keeping = |text| ProcessSpec { keep_processes: true, ..script(text, dir.path()) };
     let (supervisor, _) = supervisor_after_one_run(&server(), &keeping("true"));
-    assert_eq!(
-        send_next_request(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..],
-        ["ended 0"]
-    );
+    assert_eq!(send_next_request(&supervisor, &keeping("sleep 60 & echo $! > out")).unwrap()[1..], ["ended 0"]);
     let refused = send_next_request(&supervisor, &keeping("true"));
     let pid = std::fs::read_to_string(dir.path().join("out")).unwrap();
     kill_process(Pid::from_raw(pid.trim().parse().unwrap()).unwrap(), Signal::KILL).unwrap();
@@ -741,9 +661,6 @@ fn request_to_killed_idle_supervisor_starts_nothing() {
     let description = script(": > started", dir.path()).encode().unwrap();
     send_request(&supervisor, &description, &files).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
-    assert_eq!(
-        supervisor.read(&mut [0]).unwrap_err().kind(),
-        ErrorKind::ConnectionReset
-    );
+    assert_eq!(supervisor.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert!(!dir.path().join("started").exists());
 }

@@ -21,11 +21,7 @@ impl Client {
     pub async fn create_token(&self, token: v1::CreateTokenRequest) -> Result<Token, ClientError> {
         validate::validate_name("name", &token.name)?;
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
-        let request = v1::CreateTokenRequest {
-            request: None,
-            secret_sha256: hash_secret(&secret),
-            ..token
-        };
+        let request = v1::CreateTokenRequest { request: None, secret_sha256: hash_secret(&secret), ..token };
         let reply = self.call(request).await?;
         Ok(Token::new(cluster, reply.id, secret))
     }
@@ -37,15 +33,9 @@ impl Client {
     /// When the token was used already, has expired, or is not a one-time token, or no node responds.
     pub async fn log_in(&self) -> Result<(Token, v1::AccessToken), ClientError> {
         let (cluster, secret) = (self.caller.targets.token()?.cluster, Secret::generate()?);
-        let request = v1::LoginRequest {
-            request: None,
-            secret_sha256: hash_secret(&secret),
-            lifetime_ms: None,
-        };
+        let request = v1::LoginRequest { request: None, secret_sha256: hash_secret(&secret), lifetime_ms: None };
         let reply: v1::LoginReply = self.call(request).await?;
-        let record = reply
-            .token
-            .ok_or_else(|| self.protocol_error("the answer to a login has no token"))?;
+        let record = reply.token.ok_or_else(|| self.protocol_error("the answer to a login has no token"))?;
         Ok((Token::new(cluster, record.id, secret), record))
     }
 
@@ -62,12 +52,7 @@ impl Client {
         generation: Option<u64>,
     ) -> Result<u64, ClientError> {
         validate::validate_name("namespace", name)?;
-        let request = v1::SetNamespaceRequest {
-            request: None,
-            name: name.to_owned(),
-            rules: Some(rules),
-            generation,
-        };
+        let request = v1::SetNamespaceRequest { request: None, name: name.to_owned(), rules: Some(rules), generation };
         let reply = self.call(request).await?;
         Ok(reply.generation)
     }
@@ -102,10 +87,7 @@ impl Client {
     ///
     /// When the caller is not an admin, or no node responds.
     pub async fn audit(&self, request: v1::AuditRequest) -> Result<v1::AuditReply, ClientError> {
-        let limits = CallLimits {
-            poll: Duration::from_millis(request.wait_ms.into()),
-            ..self.limits(Call::Audit)
-        };
+        let limits = CallLimits { poll: Duration::from_millis(request.wait_ms.into()), ..self.limits(Call::Audit) };
         self.call_within(limits, request).await
     }
 }

@@ -18,10 +18,7 @@ impl Client {
             Some(key) => validate_caller_request_key(&update.spec.namespace, key)?,
             None => generate_request_key(),
         };
-        let request = v1::UpdateRequest {
-            request: Some(to_wire::request_key(&key)),
-            ..update.to_wire()?
-        };
+        let request = v1::UpdateRequest { request: Some(to_wire::request_key(&key)), ..update.to_wire()? };
         self.call(request).await
     }
 
@@ -37,11 +34,7 @@ impl Client {
     ) -> Result<Vec<v1::Setting>, ClientError> {
         let set = to_wire::trigger_params(set);
         sched_proto::convert::from_wire::config_change(&set, unset)?;
-        let request = v1::SetConfigRequest {
-            request: None,
-            set,
-            unset: unset.to_vec(),
-        };
+        let request = v1::SetConfigRequest { request: None, set, unset: unset.to_vec() };
         let reply = self.call(request).await?;
         Ok(reply.settings)
     }

@@ -23,10 +23,7 @@ impl Client {
         request: v1::BackupRequest,
     ) -> Result<BoxStream<'static, Result<v1::BackupChunk, ClientError>>, ClientError> {
         let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
-        let pieces = self
-            .caller
-            .call(self.limits(Call::Backup).for_long_call(), send)
-            .await?;
+        let pieces = self.caller.call(self.limits(Call::Backup).for_long_call(), send).await?;
         let (client, began) = (self.clone(), Instant::now());
         let pieces = pieces.map_err(move |status| client.broken_stream_error(&status, began));
         Ok(pieces.boxed())
@@ -37,14 +34,9 @@ impl Client {
             return ClientError::Refused(failure);
         }
         let asked = self.caller.targets.in_preferred_order();
-        let said = asked.first().map(|target| NodeError {
-            endpoint: target.address.to_string(),
-            what: describe_status(status),
-        });
-        ClientError::Unreachable {
-            waited: began.elapsed(),
-            said: said.into_iter().collect(),
-            outcome_unknown: false,
-        }
+        let said = asked
+            .first()
+            .map(|target| NodeError { endpoint: target.address.to_string(), what: describe_status(status) });
+        ClientError::Unreachable { waited: began.elapsed(), said: said.into_iter().collect(), outcome_unknown: false }
     }
 }

@@ -49,11 +49,7 @@ impl Client {
             let waited = begun.elapsed();
             if waited >= options.deadline {
                 let outcome_unknown = request.method() != Method::GET;
-                return Err(ClientError::Unreachable {
-                    waited,
-                    said,
-                    outcome_unknown,
-                });
+                return Err(ClientError::Unreachable { waited, said, outcome_unknown });
             }
             tokio::time::sleep(options.backoff_max.max(Duration::from_millis(1))).await;
         }
@@ -67,12 +63,7 @@ fn to_node_request(request: &Request<Bytes>) -> Request<Body> {
     *copy.method_mut() = request.method().clone();
     *copy.headers_mut() = request.headers().clone();
     // The connection adds the rest.
-    *copy.uri_mut() = request
-        .uri()
-        .path_and_query()
-        .cloned()
-        .map(Uri::from)
-        .unwrap_or_default();
+    *copy.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
     copy
 }
 

@@ -11,11 +11,7 @@ impl Client {
     pub async fn drain_worker(&self, worker: &str, note: &str) -> Result<(), ClientError> {
         validate::validate_name("worker", worker)?;
         validate::validate_text("note", note)?;
-        let request = v1::DrainWorkerRequest {
-            request: None,
-            worker: worker.to_owned(),
-            note: note.to_owned(),
-        };
+        let request = v1::DrainWorkerRequest { request: None, worker: worker.to_owned(), note: note.to_owned() };
         self.call(request).await?;
         Ok(())
     }

@@ -60,11 +60,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
     let answer = ended.and_then(|ended| join_result_to_handler_result(ended, run, token));
     let (verdict, result) = decide_verdict(answer, stopper.cause(), left_behind);
     let output_tail = said.finish();
-    RunResult {
-        output_tail,
-        result,
-        ..RunResult::new(verdict, started_at, clock::wall_time())
-    }
+    RunResult { output_tail, result, ..RunResult::new(verdict, started_at, clock::wall_time()) }
 }
 
 /// Returns the result of a handler's task; `None` if it was dropped.
@@ -79,10 +75,7 @@ fn join_result_to_handler_result(
         Err(error) => {
             tracing::error!(%run, attempt = %token, "a handler panicked");
             let panic = error.into_panic();
-            Some(HandlerResult::Failed(format!(
-                "the handler panicked: {}",
-                panic_message(&*panic)
-            )))
+            Some(HandlerResult::Failed(format!("the handler panicked: {}", panic_message(&*panic))))
         }
     }
 }
@@ -144,8 +137,7 @@ fn decide_verdict(answer: Option<HandlerResult>, cause: Option<StopCause>, left_
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {
     let text = panic.downcast_ref::<&str>().copied();
-    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str))
-        .unwrap_or("without a message")
+    text.or_else(|| panic.downcast_ref::<String>().map(String::as_str)).unwrap_or("without a message")
 }
 
 #[cfg(test)]
@@ -160,11 +152,7 @@ mod tests {
         let rows = [
             (Some(HandlerResult::done()), None, Verdict::Success),
             // It finished although it was asked to stop.
-            (
-                Some(HandlerResult::done()),
-                Some(StopCause::Cancelled),
-                Verdict::Success,
-            ),
+            (Some(HandlerResult::done()), Some(StopCause::Cancelled), Verdict::Success),
             (Some(HandlerResult::Failed("x".into())), None, failure("x")),
             (None, Some(StopCause::Cancelled), Verdict::Cancelled),
             (None, Some(limit), failure(&limit.describe())),

@@ -171,8 +171,7 @@ impl PendingOutput {
             return;
         }
         let reason = format!("{OUTPUT_READS_MAX} requests for output are waiting");
-        self.chunks
-            .push_back(output_error_chunk(&request, pb::OutputStatus::Busy, reason));
+        self.chunks.push_back(output_error_chunk(&request, pb::OutputStatus::Busy, reason));
     }
 
     /// Returns the pieces for the next message.
@@ -212,10 +211,7 @@ impl Stream {
     fn open(&mut self, hello: pb::Hello) {
         if let Stream::Connected(connection) = std::mem::replace(self, Stream::Idle) {
             let hello = Some(hello);
-            *self = Stream::Opening(connection.open(pb::FromWorker {
-                hello,
-                ..Default::default()
-            }));
+            *self = Stream::Opening(connection.open(pb::FromWorker { hello, ..Default::default() }));
         }
     }
 

@@ -82,10 +82,9 @@ impl HandlerHost {
     fn start(&mut self, token: AttemptToken, run: pb::Run) {
         let job = job_from_wire(run).map_err(|e| format!("this worker's version does not understand the run: {e}"));
         let job = job.and_then(|job| match &job.action {
-            Action::Worker(action) if !self.queues.contains(&action.queue) => Err(format!(
-                "its task was moved to queue {}, which this worker does not serve",
-                action.queue
-            )),
+            Action::Worker(action) if !self.queues.contains(&action.queue) => {
+                Err(format!("its task was moved to queue {}, which this worker does not serve", action.queue))
+            }
             Action::Worker(_) => Ok(job),
             other => Err(format!("a remote worker cannot run an action of kind {}", other.name())),
         });
@@ -103,12 +102,8 @@ impl HandlerHost {
         let Action::Worker(action) = job.action else { return };
         let stopper = StopRequester::new();
         let said = Arc::new(AttemptOutput::new(job.token, self.heard.clone()));
-        let running = RunningAttempt {
-            run: job.run,
-            attempt: job.attempt_number,
-            stopper: stopper.clone(),
-            said: said.clone(),
-        };
+        let running =
+            RunningAttempt { run: job.run, attempt: job.attempt_number, stopper: stopper.clone(), said: said.clone() };
         self.running.insert(job.token, running);
         let limits = HandlerTimeLimits {
             time: job.time_limit,
@@ -131,11 +126,7 @@ impl HandlerHost {
             follows: job.follows,
             trace: job.trace,
         };
-        let handed = Job {
-            facts: Arc::new(facts),
-            stop: stopper.signal(),
-            said,
-        };
+        let handed = Job { facts: Arc::new(facts), stop: stopper.signal(), said };
         let done = attempt::run(self.handler.clone(), handed, stopper, limits);
         self.tasks.spawn(done.map(move |result| (job.token, result)));
     }
@@ -216,11 +207,7 @@ impl WorkerHost for HandlerHost {
         let newest = heard.filter_map(|token| {
             let running = self.running.get(&token)?;
             let (percent, message) = running.said.latest_progress()?;
-            Some(pb::Progress {
-                attempt: Some(attempt_to_wire(running.run, token)),
-                percent,
-                message,
-            })
+            Some(pb::Progress { attempt: Some(attempt_to_wire(running.run, token)), percent, message })
         });
         newest.collect()
     }

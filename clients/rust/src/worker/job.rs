@@ -198,10 +198,7 @@ impl HandlerResult {
 
     /// Returns a snooze: the run starts again after a delay.
     pub fn snooze(delay: Duration, reason: impl Into<String>) -> Self {
-        HandlerResult::Snooze {
-            delay,
-            reason: reason.into(),
-        }
+        HandlerResult::Snooze { delay, reason: reason.into() }
     }
 }
 
@@ -386,9 +383,7 @@ mod tests {
         let later = HandlerResult::snooze(Duration::from_secs(1), "busy");
         assert_eq!(Ok::<_, String>(later.clone()).into_handler_result(), later);
         assert_eq!(
-            HandlerResult::json(&[1, 2])
-                .map(IntoHandlerResult::into_handler_result)
-                .ok(),
+            HandlerResult::json(&[1, 2]).map(IntoHandlerResult::into_handler_result).ok(),
             Some(HandlerResult::Done(b"[1,2]".to_vec()))
         );
     }
@@ -403,10 +398,6 @@ mod tests {
         }
         assert_eq!(heard.take(), BTreeSet::from([token]));
         assert_eq!(heard.take(), BTreeSet::new());
-        assert_eq!(
-            said.latest_progress(),
-            Some((Some(100), "x".into())),
-            "there is nothing beyond 100"
-        );
+        assert_eq!(said.latest_progress(), Some((Some(100), "x".into())), "there is nothing beyond 100");
     }
 }

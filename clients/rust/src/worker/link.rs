@@ -85,10 +85,7 @@ struct DialState {
 impl GrpcDialer {
     /// Returns a dialler with these credentials.
     pub fn new(credentials: impl Into<WorkerCredentials>) -> Self {
-        Self {
-            credentials: credentials.into(),
-            known: Arc::default(),
-        }
+        Self { credentials: credentials.into(), known: Arc::default() }
     }
 
     fn state(&self) -> MutexGuard<'_, DialState> {
@@ -114,10 +111,7 @@ impl GrpcDialer {
         let (via, is_silent) = {
             let mut known = self.state();
             known.silent.retain(|_, until| Instant::now() < *until);
-            let hint = known
-                .hint
-                .clone()
-                .filter(|(leader, via)| *leader == address && *via != address);
+            let hint = known.hint.clone().filter(|(leader, via)| *leader == address && *via != address);
             (hint.map(|(_, via)| via), known.silent.contains_key(&address))
         };
         let Some(via) = via else {
@@ -136,10 +130,7 @@ impl GrpcDialer {
         }
         tracing::debug!(leader = address, via, "asking a node to pass the stream on");
         let connected = self.connect(via, CONNECT_TIMEOUT).await?;
-        Ok(GrpcConnection {
-            is_relayed: true,
-            ..connected
-        })
+        Ok(GrpcConnection { is_relayed: true, ..connected })
     }
 
     async fn connect(&self, address: String, limit: Duration) -> Result<GrpcConnection, String> {
@@ -201,21 +192,14 @@ struct GrpcConnection {
 
 impl Connection for GrpcConnection {
     fn open(self: Box<Self>, hello: pb::FromWorker) -> BoxFuture<'static, Result<OpenLeaderStream, String>> {
-        let GrpcConnection {
-            service,
-            dialler,
-            address,
-            is_relayed,
-        } = *self;
+        let GrpcConnection { service, dialler, address, is_relayed } = *self;
         async move {
             let (tx, rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
             // Cannot be full or closed: it is new. Before the call, as the leader may want it before it answers.
             tx.try_send(hello).map_err(|e| e.to_string())?;
             let mut request = Request::new(ReceiverStream::new(rx));
             if is_relayed {
-                request
-                    .metadata_mut()
-                    .insert(WORKER_RELAY_KEY, MetadataValue::from_static("1"));
+                request.metadata_mut().insert(WORKER_RELAY_KEY, MetadataValue::from_static("1"));
             }
             let mut client = WorkerGatewayClient::new(service).max_decoding_message_size(MESSAGE_BYTES_MAX);
             let (what, reason) = match timeout(OPEN_TIMEOUT, client.connect(request)).await {
@@ -231,10 +215,7 @@ impl Connection for GrpcConnection {
                     (NO_ACCESS_MESSAGE, status.message().to_owned())
                 }
                 Ok(Err(status)) => (NO_CONNECTION_MESSAGE, describe_status(&status)),
-                Err(_) => (
-                    NO_CONNECTION_MESSAGE,
-                    format!("the stream was not accepted within {OPEN_TIMEOUT:?}"),
-                ),
+                Err(_) => (NO_CONNECTION_MESSAGE, format!("the stream was not accepted within {OPEN_TIMEOUT:?}")),
             };
             // The node may pass on too many streams already, so the leader gets another try.
             if is_relayed {

@@ -21,10 +21,7 @@ impl MemoryJournal {
     /// Returns a new journal.
     pub fn new() -> Self {
         Self {
-            journal: JournalInfo {
-                id: rand::random(),
-                ..JournalInfo::default()
-            },
+            journal: JournalInfo { id: rand::random(), ..JournalInfo::default() },
             written: Vec::new(),
             is_renewed: false,
         }
@@ -42,10 +39,7 @@ impl MemoryJournal {
 
     /// Begins again, as another worker.
     pub fn reset_with_new_identity(&mut self) {
-        *self = Self {
-            is_renewed: true,
-            ..Self::new()
-        };
+        *self = Self { is_renewed: true, ..Self::new() };
     }
 
     /// Returns the answer to the pending requests.

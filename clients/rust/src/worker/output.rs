@@ -29,11 +29,8 @@ pub(super) struct OutputSlice {
 impl OutputBuffer {
     /// Adds a line, and its end.
     pub(super) fn push_line(&mut self, line: &str) {
-        let end = (0..=line.len().min(LINE_BYTES_MAX))
-            .rev()
-            .find(|end| line.is_char_boundary(*end));
-        self.kept
-            .extend_from_slice(line[..end.unwrap_or(0)].trim_end().as_bytes());
+        let end = (0..=line.len().min(LINE_BYTES_MAX)).rev().find(|end| line.is_char_boundary(*end));
+        self.kept.extend_from_slice(line[..end.unwrap_or(0)].trim_end().as_bytes());
         self.kept.push(b'\n');
         // Half is dropped at once, so that a line costs a move of it only rarely.
         if self.kept.len() > KEPT_BYTES_MAX {
@@ -79,16 +76,10 @@ mod tests {
         output.push_line("one");
         output.push_line("two\n");
         let all = output.read(0, 100);
-        assert_eq!(
-            (&all.data[..], all.next_offset, all.end),
-            (&b"one\ntwo\n"[..], 8, false)
-        );
+        assert_eq!((&all.data[..], all.next_offset, all.end), (&b"one\ntwo\n"[..], 8, false));
         assert_eq!(&output.read(4, 2).data[..], b"tw");
         output.end();
-        assert!(
-            output.read(8, 100).end && output.read(99, 100).end,
-            "an offset beyond the end is its end"
-        );
+        assert!(output.read(8, 100).end && output.read(99, 100).end, "an offset beyond the end is its end");
         assert!(!output.read(0, 3).end);
         assert_eq!(output.tail(4), b"two\n");
     }

@@ -98,9 +98,6 @@ mod tests {
         signal.wait_for_urgency(StopUrgency::Terminate).await;
         signal.wait_for_urgency(StopUrgency::Kill).await;
         stopper.escalate(StopUrgency::Terminate, StopCause::Leaving);
-        assert_eq!(
-            (signal.urgency(), stopper.cause()),
-            (StopUrgency::Kill, Some(StopCause::Cancelled))
-        );
+        assert_eq!((signal.urgency(), stopper.cause()), (StopUrgency::Kill, Some(StopCause::Cancelled)));
     }
 }

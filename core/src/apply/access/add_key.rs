@@ -28,9 +28,7 @@ pub(super) fn add<V: View>(
         let newest = trust.epoch();
         let valid = trust.keys.split_off(&newest);
         let older = std::mem::replace(&mut trust.keys, valid);
-        trust
-            .invalid
-            .extend(older.into_values().filter(|key| *key != fingerprint));
+        trust.invalid.extend(older.into_values().filter(|key| *key != fingerprint));
         let excess = trust.invalid.len().saturating_sub(limits::INVALID_KEYS_MAX);
         trust.invalid.drain(..excess);
     }

@@ -23,22 +23,13 @@ pub(super) fn set<V: View>(
     check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
     let all = Channel::read_all(&*ctx.staged)?;
     if all.len() >= CHANNELS_MAX && all.iter().all(|channel| channel.name != name) {
-        return Err(Rejection::invalid(
-            "name",
-            format!("there are {CHANNELS_MAX} channels, which is the maximum"),
-        )
-        .into());
+        return Err(
+            Rejection::invalid("name", format!("there are {CHANNELS_MAX} channels, which is the maximum")).into()
+        );
     }
-    let channel = Channel {
-        name: name.to_owned(),
-        format,
-        destination: destination.to_owned(),
-        changed_at: ctx.now(),
-    };
+    let channel = Channel { name: name.to_owned(), format, destination: destination.to_owned(), changed_at: ctx.now() };
     ctx.put(&Key::Channel(name), Kind::Channel, &channel);
-    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| {
-        "was set again.".to_owned()
-    })?;
+    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| "was set again.".to_owned())?;
     secret::store(ctx, (ADDRESS_NAMESPACE, name), version, address, &AllowList::ANY)
 }
 
@@ -49,28 +40,19 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
     if Channel::read(&*ctx.staged, name)?.is_none() {
         return Err(Rejection::not_found(what).into());
     }
-    if Config::read(&*ctx.staged)?
-        .default_channels()
-        .iter()
-        .any(|used| used == name)
-    {
+    if Config::read(&*ctx.staged)?.default_channels().iter().any(|used| used == name) {
         return Err(Rejection::wrong_state(what, "a default of the cluster", "change the setting notify first").into());
     }
     let (from, to) = Key::namespaces_range();
     for (key, value) in ctx.staged.scan(Table::Access, &from, &to, NAMESPACES_MAX as usize)? {
         let namespace: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value)?;
         if namespace.rules.notify.iter().any(|used| used == name) {
-            let state = format!(
-                "a default of namespace {:?}",
-                decode_namespace(&key).unwrap_or_default()
-            );
+            let state = format!("a default of namespace {:?}", decode_namespace(&key).unwrap_or_default());
             return Err(Rejection::wrong_state(what, state, "change its rule notify first").into());
         }
     }
     ctx.delete(&Key::Channel(name));
-    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| {
-        "was deleted.".to_owned()
-    })?;
+    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| "was deleted.".to_owned())?;
     secret::remove(ctx, ADDRESS_NAMESPACE, name)
 }
 
@@ -97,10 +79,7 @@ impl<V: View> ApplyContext<'_, V> {
             };
             let format = self.require_channel("policy.notify", name)?.format;
             if format.tracks_incidents() && matches!(rule, NotifyRule::End(_)) {
-                let problem = format!(
-                    "channel {name:?} has the format {}, which takes only problems",
-                    format.as_str()
-                );
+                let problem = format!("channel {name:?} has the format {}, which takes only problems", format.as_str());
                 return Err(Rejection::invalid("policy.notify", problem).into());
             }
         }

@@ -31,57 +31,33 @@ pub(super) fn apply_change<V: View>(
         AccessChange::RevokeToken { id } => revoke_token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => login::login(ctx, *hash, *lifetime_ms),
         AccessChange::Enter { node } => enter::enroll_node(ctx, *node),
-        AccessChange::SetNamespace {
-            namespace,
-            rules,
-            generation,
-        } => namespace::set(ctx, namespace, rules, *generation),
+        AccessChange::SetNamespace { namespace, rules, generation } => {
+            namespace::set(ctx, namespace, rules, *generation)
+        }
         AccessChange::DeleteNamespace { namespace } => namespace::delete(ctx, namespace),
-        AccessChange::SetSecret {
-            namespace,
-            name,
-            version,
-            value,
-            hosts,
-        } => secret::set(ctx, (namespace, name), *version, value, hosts),
+        AccessChange::SetSecret { namespace, name, version, value, hosts } => {
+            secret::set(ctx, (namespace, name), *version, value, hosts)
+        }
         AccessChange::DeleteSecret { namespace, name } => secret::delete(ctx, namespace, name),
-        AccessChange::SetChannel {
-            name,
-            format,
-            destination,
-            version,
-            address,
-        } => channel::set(ctx, (name, *format, destination), *version, address),
+        AccessChange::SetChannel { name, format, destination, version, address } => {
+            channel::set(ctx, (name, *format, destination), *version, address)
+        }
         AccessChange::DeleteChannel { name } => channel::delete(ctx, name),
-        AccessChange::AddKey {
-            fingerprint,
-            alone,
-            revoke_tokens,
-        } => add_key::add(ctx, *fingerprint, *alone, *revoke_tokens),
+        AccessChange::AddKey { fingerprint, alone, revoke_tokens } => {
+            add_key::add(ctx, *fingerprint, *alone, *revoke_tokens)
+        }
         AccessChange::KeyStored { node, epoch } => key_stored::record_key_stored(ctx, *node, *epoch),
-        AccessChange::SealAgain {
-            namespace,
-            name,
-            version,
-            value,
-        } => seal_again::reencrypt_secret(ctx, (namespace, name), *version, value),
+        AccessChange::SealAgain { namespace, name, version, value } => {
+            seal_again::reencrypt_secret(ctx, (namespace, name), *version, value)
+        }
         AccessChange::SetProvider { name, provider, secret } => provider::set(ctx, name, provider, secret.as_ref()),
         AccessChange::DeleteProvider { name } => provider::delete(ctx, name),
-        AccessChange::SignOn {
-            person,
-            name,
-            generation,
-            hash,
-            is_one_time,
-        } => provider::sign_on(ctx, (person, name), *generation, *hash, *is_one_time),
+        AccessChange::SignOn { person, name, generation, hash, is_one_time } => {
+            provider::sign_on(ctx, (person, name), *generation, *hash, *is_one_time)
+        }
         AccessChange::TokensUsed { ids } => tokens_used::record_token_use(ctx, ids),
         AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
-        AccessChange::BackupMade {
-            principal,
-            name,
-            address,
-            content,
-        } => {
+        AccessChange::BackupMade { principal, name, address, content } => {
             ctx.lines.add_backup(*principal, name, *address, content);
             Ok(Reply::Done)
         }
@@ -157,18 +133,12 @@ impl<V: View> ApplyContext<'_, V> {
         };
         let exchange = token.exchange.ok_or_else(not_exchangeable)?;
         let Some(uses_left) = exchange.uses_left.checked_sub(1) else {
-            let problem = format!(
-                "token {id} ({}) was already used; ask an admin for a new one",
-                token.name
-            );
+            let problem = format!("token {id} ({}) was already used; ask an admin for a new one", token.name);
             return Err(unauthenticated_error(problem).into());
         };
         let exchange = TokenExchangeTerms { uses_left, ..exchange };
         // The record stays until the token expires, so that a repeated call gets its answer.
-        let used = AccessToken {
-            exchange: Some(exchange),
-            ..token
-        };
+        let used = AccessToken { exchange: Some(exchange), ..token };
         self.put(&Key::AccessToken(id), Kind::AccessToken, &used);
         Ok((used, exchange))
     }
@@ -177,9 +147,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn prune_expired_tokens(&mut self) -> Result<u64, StorageFault> {
         let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
         let (from, to) = Key::token_expiries_range_until(until);
-        let expired = self
-            .staged
-            .scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
+        let expired = self.staged.scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
         for (key, _) in &expired {
             let id = decode_access_token(key)
                 .ok_or_else(|| StorageFault::Inconsistent("invalid key of an expiry".into()))?;

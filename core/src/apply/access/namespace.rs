@@ -23,12 +23,7 @@ pub(super) fn set<V: View>(
     let old: Option<Namespace> = ctx.get(&Key::Namespace(name), Kind::Namespace)?;
     let actual = old.as_ref().map_or(0, |old| old.generation);
     if let Some(expected) = generation.filter(|expected| *expected != actual) {
-        return Err(Rejection::Changed {
-            what: format!("namespace {name:?}"),
-            expected,
-            actual,
-        }
-        .into());
+        return Err(Rejection::Changed { what: format!("namespace {name:?}"), expected, actual }.into());
     }
     let most = limits::NAMESPACES_MAX;
     if old.is_none() {
@@ -39,10 +34,7 @@ pub(super) fn set<V: View>(
         }
         ctx.meta.namespaces += 1;
     }
-    let record = Namespace {
-        rules: rules.clone(),
-        generation: ctx.index(),
-    };
+    let record = Namespace { rules: rules.clone(), generation: ctx.index() };
     ctx.put(&Key::Namespace(name), Kind::Namespace, &record);
     Ok(Reply::Done)
 }

@@ -49,9 +49,7 @@ pub(super) fn set<V: View>(
     let mut removed = old;
     removed.rules.retain(|rule| !new.rules.contains(rule));
     if !removed.rules.is_empty() {
-        revoke_tokens(ctx, name, |person| {
-            removed.matching_rules(&person.claims).next().is_some()
-        })?;
+        revoke_tokens(ctx, name, |person| removed.matching_rules(&person.claims).next().is_some())?;
     }
     Ok(Reply::Done)
 }
@@ -84,18 +82,12 @@ pub(super) fn sign_on<V: View>(
         name: format!("{}:{name}", person.provider),
         hash,
         rights: Rights::from_grants(grants).ok_or_else(|| denied_error("no rule matches the claims"))?,
-        exchange: is_one_time.then_some(TokenExchangeTerms {
-            uses_left: 1,
-            lifetime_ms: Some(session_ms - wait_ms),
-        }),
+        exchange: is_one_time.then_some(TokenExchangeTerms { uses_left: 1, lifetime_ms: Some(session_ms - wait_ms) }),
         lifetime_ms: Some(if is_one_time { wait_ms } else { session_ms }),
         calls_per_second_max: None,
     };
     new.check()?;
-    let token = AccessToken {
-        person: Some(person.clone()),
-        ..new.issue(ctx.now(), &person.provider)
-    };
+    let token = AccessToken { person: Some(person.clone()), ..new.issue(ctx.now(), &person.provider) };
     make_room_for_token(ctx, person)?;
     Ok(ctx.add_token(&token)?)
 }
@@ -129,9 +121,7 @@ fn revoke_tokens<V: View>(
 
 fn token_ids<V: View>(ctx: &ApplyContext<'_, V>, prefix: &[&str]) -> Result<Vec<u64>, StorageFault> {
     let (from, to) = Key::person_tokens_range(prefix);
-    let keys = ctx
-        .staged
-        .scan(Table::Access, &from, &to, limits::ACCESS_TOKENS_MAX as usize)?;
+    let keys = ctx.staged.scan(Table::Access, &from, &to, limits::ACCESS_TOKENS_MAX as usize)?;
     Ok(keys.iter().filter_map(|(key, _)| decode_access_token(key)).collect())
 }
 
@@ -145,11 +135,7 @@ fn require_generation(name: &str, provider: &Provider, expected: u64) -> Result<
     if provider.generation == expected {
         return Ok(());
     }
-    Err(Rejection::Changed {
-        what: format!("provider {name:?}"),
-        expected,
-        actual: provider.generation,
-    })
+    Err(Rejection::Changed { what: format!("provider {name:?}"), expected, actual: provider.generation })
 }
 
 fn delete_secret<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<(), StorageFault> {

@@ -22,11 +22,9 @@ pub(super) fn revoke_all_others<V: View>(ctx: &mut ApplyContext<'_, V>) -> Resul
         Principal::Leader | Principal::Key { .. } => None,
     };
     // Several range deletions cost more than one, but this command is rare.
-    for (from, to) in [
-        Key::access_tokens_range(0),
-        Key::token_expiries_range_until(Timestamp::MAX),
-        Key::person_tokens_range(&[]),
-    ] {
+    for (from, to) in
+        [Key::access_tokens_range(0), Key::token_expiries_range_until(Timestamp::MAX), Key::person_tokens_range(&[])]
+    {
         ctx.staged.delete_range(Table::Access, from, to);
     }
     ctx.meta.access_tokens = 0;

@@ -47,13 +47,8 @@ pub(super) fn store<V: View>(
         }
         ctx.meta.secrets += 1;
     }
-    let secret = Secret {
-        version,
-        value: value.clone(),
-        hosts: hosts.clone(),
-        changed_at: ctx.now(),
-        by: ctx.by.clone(),
-    };
+    let secret =
+        Secret { version, value: value.clone(), hosts: hosts.clone(), changed_at: ctx.now(), by: ctx.by.clone() };
     ctx.put(&key, Kind::Secret, &secret);
     Ok(Reply::Done)
 }
@@ -91,12 +86,7 @@ pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
 }
 
 pub(super) fn version_conflict(name: &str, expected: u64, actual: u64) -> HandlerError {
-    Rejection::Changed {
-        what: format!("secret {name:?}"),
-        expected,
-        actual,
-    }
-    .into()
+    Rejection::Changed { what: format!("secret {name:?}"), expected, actual }.into()
 }
 
 pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {

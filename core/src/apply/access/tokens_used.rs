@@ -15,10 +15,7 @@ pub(super) fn record_token_use<V: View>(ctx: &mut ApplyContext<'_, V>, ids: &[u6
     let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));
     for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if let Some(token) = ctx.access_token(*id)?.filter(|token| token.last_used != today) {
-            let used = AccessToken {
-                last_used: today,
-                ..token
-            };
+            let used = AccessToken { last_used: today, ..token };
             ctx.put(&Key::AccessToken(*id), Kind::AccessToken, &used);
         }
     }

@@ -5,12 +5,7 @@ fn run_id(task: u64, number: u64) -> RunId {
 }
 
 fn ready_position(class: u64, priority: i8, due: Timestamp, run: RunId) -> ReadyPosition {
-    ReadyPosition {
-        class,
-        priority,
-        due,
-        run,
-    }
+    ReadyPosition { class, priority, due, run }
 }
 
 fn ready_key(class: u64, priority: i8, due: Timestamp, run: RunId) -> Key<'static> {
@@ -48,10 +43,7 @@ fn keys_sort_in_field_order() {
 fn keys_round_trip() {
     let t = Timestamp::from_millis(-77);
     let key = ready_key(7, -100, t, run_id(3, 4)).encode();
-    assert_eq!(
-        decode_ready_list_key(&key),
-        Some(ready_position(7, -100, t, run_id(3, 4)))
-    );
+    assert_eq!(decode_ready_list_key(&key), Some(ready_position(7, -100, t, run_id(3, 4))));
     let (from, to) = Key::ready_runs_range_for_requirements(7);
     assert!(from <= key && key < to);
     let last = ready_key(u64::MAX, i8::MIN, Timestamp::MAX, run_id(u64::MAX, u64::MAX)).encode();
@@ -87,19 +79,13 @@ fn keys_round_trip() {
         let (from, to) = Key::needs_range(task.map(TaskId), at);
         assert_eq!((from..to).contains(&key), is_inside, "{task:?} {at:?}");
     }
-    assert_eq!(
-        decode_trailing_task_id(&Key::NeededBy("n", "a", TaskId(4)).encode()),
-        Some(TaskId(4))
-    );
+    assert_eq!(decode_trailing_task_id(&Key::NeededBy("n", "a", TaskId(4)).encode()), Some(TaskId(4)));
     let (from, to) = Key::all_followed_range();
     assert!((from..to).contains(&Key::Followed(TaskId(3), 4).encode()));
     let key = Key::Dependent(TaskId(3), TaskId(4)).encode();
     assert_eq!(decode_trailing_task_id(&key), Some(TaskId(4)));
     let key = Key::Waiting(0, t, WaitingEntry::Run(run_id(3, 4))).encode();
-    assert_eq!(
-        decode_waiting_queue_key(&key),
-        Some((t, WaitingEntry::Run(run_id(3, 4))))
-    );
+    assert_eq!(decode_waiting_queue_key(&key), Some((t, WaitingEntry::Run(run_id(3, 4)))));
     let key = Key::Ended(RunOutcome::Failed, Timestamp::EPOCH, run_id(3, 4), t).encode();
     assert_eq!(decode_ended_run_key(&key), Some((t, run_id(3, 4))));
     assert_eq!(decode_due_time(&key), Some(Timestamp::EPOCH));
@@ -126,15 +112,9 @@ fn keys_round_trip() {
     let id = SessionId(AttemptToken { index: 5, position: 6 });
     assert_eq!(decode_session(&Key::Session(id).encode()), Some(id));
     assert_eq!(decode_run(&Key::Running(id, run_id(3, 4)).encode()), Some(run_id(3, 4)));
-    let caller = RequestKey::Caller {
-        namespace: "n".into(),
-        key: "k".into(),
-    };
+    let caller = RequestKey::Caller { namespace: "n".into(), key: "k".into() };
     let expiry = Key::CallerKeyExpiry(t, "n", "k", 7).encode();
-    assert_eq!(
-        Key::request_key_from_expiry(&expiry),
-        Some(Key::Request(&caller, 7).encode())
-    );
+    assert_eq!(Key::request_key_from_expiry(&expiry), Some(Key::Request(&caller, 7).encode()));
     for len in 0..40 {
         let junk = vec![1u8; len];
         let _ = (
@@ -162,10 +142,7 @@ fn a_scan_of_the_waiting_queue_merges_its_priorities() {
     let (from, to) = Key::waiting_range_until(Timestamp::from_millis(5));
     let due = |from: &[u8], limit| -> Vec<i64> {
         let found = scan_waiting_queue(&tables, from, &to, limit).unwrap();
-        found
-            .iter()
-            .map(|(key, _)| decode_waiting_queue_key(key).unwrap().0.as_millis())
-            .collect()
+        found.iter().map(|(key, _)| decode_waiting_queue_key(key).unwrap().0.as_millis()).collect()
     };
     assert_eq!(due(&from, 9), [1, 2, 3, 4, 5]);
     assert_eq!(due(&from, 2), [1, 2]);

@@ -51,13 +51,8 @@ pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) 
             query.read_lines(&view).or_stop()
         };
         if !lines.is_empty() || Instant::now() >= until {
-            let lines = lines
-                .iter()
-                .map(|(log, number, line)| audit_line_to_wire(*log, *number, line));
-            return Ok(AuditReply {
-                lines: lines.collect(),
-                next,
-            });
+            let lines = lines.iter().map(|(log, number, line)| audit_line_to_wire(*log, *number, line));
+            return Ok(AuditReply { lines: lines.collect(), next });
         }
         tokio::select! {
             () = sleep(POLL_INTERVAL) => {}
@@ -80,12 +75,7 @@ fn parse_query(call: &AuditRequest) -> Result<Query, ApiError> {
         return Err(Rejection::invalid("from", problem).into());
     }
     let since = call.since_unix_ms.map(|ms| from_wire::instant("since", ms));
-    Ok(Query {
-        logs,
-        from: call.from,
-        since: since.transpose()?,
-        limit: page_size(call.limit)?,
-    })
+    Ok(Query { logs, from: call.from, since: since.transpose()?, limit: page_size(call.limit)? })
 }
 
 impl Query {
@@ -154,11 +144,7 @@ mod tests {
                 generation: None,
             };
             let message = String::new();
-            let switch = if index % 2 == 1 {
-                Command::Shutdown { message }
-            } else {
-                Command::Start
-            };
+            let switch = if index % 2 == 1 { Command::Shutdown { message } } else { Command::Start };
             let now = Timestamp::from_millis(1000 * index as i64);
             let outcomes = tables.apply(index, now, vec![admin(set), admin(switch)]).unwrap();
             assert!(outcomes.iter().all(|outcome| outcome.reply.is_ok()), "{outcomes:?}");
@@ -174,11 +160,7 @@ mod tests {
     #[test]
     fn one_audit_log_is_read_in_pages_without_gaps() {
         let tables = tables();
-        let mut call = AuditRequest {
-            part: AuditPart::Tasks.into(),
-            limit: 2,
-            ..AuditRequest::default()
-        };
+        let mut call = AuditRequest { part: AuditPart::Tasks.into(), limit: 2, ..AuditRequest::default() };
         let (mut lines, mut hash) = (Vec::new(), [0; 32]);
         loop {
             let (page, next) = parse_query(&call).unwrap().read_lines(&tables).unwrap();
@@ -192,26 +174,16 @@ mod tests {
             call.from = next;
         }
         assert_eq!(lines.len(), 5);
-        assert_eq!(
-            hash,
-            state::read_counters_and_flags(&tables).unwrap().audit[AuditLogPart::Tasks as usize].hash
-        );
+        assert_eq!(hash, state::read_counters_and_flags(&tables).unwrap().audit[AuditLogPart::Tasks as usize].hash);
     }
 
     #[test]
     fn both_audit_logs_are_merged_by_time() {
         use AuditLogPart::{Cluster, Tasks};
         let tables = tables();
-        let call = AuditRequest {
-            since_unix_ms: Some(4000),
-            limit: 3,
-            ..AuditRequest::default()
-        };
+        let call = AuditRequest { since_unix_ms: Some(4000), limit: 3, ..AuditRequest::default() };
         assert_eq!(read(&tables, &call), (vec![(Cluster, 3), (Tasks, 3), (Cluster, 4)], 0));
-        let call = AuditRequest {
-            from: 1,
-            ..AuditRequest::default()
-        };
+        let call = AuditRequest { from: 1, ..AuditRequest::default() };
         assert!(parse_query(&call).is_err(), "each part has its own numbers");
     }
 }

@@ -35,9 +35,7 @@ pub(super) async fn set(
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key, Kind::Namespace).or_stop();
     // It may have been deleted meanwhile.
-    Ok(SetNamespaceReply {
-        generation: namespace.map_or(0, |namespace| namespace.generation),
-    })
+    Ok(SetNamespaceReply { generation: namespace.map_or(0, |namespace| namespace.generation) })
 }
 
 pub(super) async fn delete(
@@ -64,10 +62,7 @@ pub(super) async fn list(
     let mut namespaces = Vec::new();
     for (key, value) in view.scan(Table::Access, &from, &to, most).or_stop() {
         let namespace: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value).or_stop();
-        namespaces.push(namespace_to_wire(
-            decode_namespace(&key).unwrap_or_default(),
-            &namespace,
-        ));
+        namespaces.push(namespace_to_wire(decode_namespace(&key).unwrap_or_default(), &namespace));
     }
     Ok(ListNamespacesReply { namespaces })
 }

@@ -30,10 +30,7 @@ pub(super) async fn set(
     // The hash of a request is stored. Without the cluster key, it must not help to guess the secret.
     let secret = std::mem::take(&mut call.client_secret);
     let mut asked = RequestContext::from_request(caller, &mut call)?;
-    let mixed = api
-        .keys
-        .newest_cluster_key()
-        .derive_secret_encryption_key(secret.as_bytes(), "", "", asked.content);
+    let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(secret.as_bytes(), "", "", asked.content);
     asked.content = hash::stable_hash(&mixed[..]);
     check_size(&call)?;
     validate::validate_text("client_secret", &secret)?;
@@ -41,24 +38,15 @@ pub(super) async fn set(
     provider.check(&name)?;
     read_barrier(api).await?;
     if reply_for_repeated_request(&api.replica.view(), &asked, Call::SetProvider)?.is_none() {
-        let old = state::providers(&api.replica.view())
-            .or_stop()
-            .remove(&name)
-            .unwrap_or_default();
+        let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
         // Rules can change while the provider is down.
         if old.issuer != provider.issuer {
-            oidc::discover(&provider.issuer)
-                .await
-                .map_err(|problem| Rejection::invalid("issuer", problem))?;
+            oidc::discover(&provider.issuer).await.map_err(|problem| Rejection::invalid("issuer", problem))?;
         }
         provider.generation = call.generation.unwrap_or(old.generation).saturating_add(1);
         let place = SecretId::of_provider(&name, provider.generation);
         let secret = (!secret.is_empty()).then(|| seal(api, place, &secret)).transpose()?;
-        let change = AccessChange::SetProvider {
-            name: name.clone(),
-            provider,
-            secret,
-        };
+        let change = AccessChange::SetProvider { name: name.clone(), provider, secret };
         propose(api, &asked, Command::Access(Box::new(change))).await?;
     }
     let stored = read_all(api).into_iter().find(|provider| provider.name == name);
@@ -68,18 +56,12 @@ pub(super) async fn set(
 fn check_size(call: &impl Message) -> Result<(), Rejection> {
     match call.encoded_len() {
         ..=PROVIDER_BYTES_MAX => Ok(()),
-        bytes => Err(Rejection::invalid(
-            "provider",
-            format!("has {bytes} bytes, at most {PROVIDER_BYTES_MAX}"),
-        )),
+        bytes => Err(Rejection::invalid("provider", format!("has {bytes} bytes, at most {PROVIDER_BYTES_MAX}"))),
     }
 }
 
 fn seal(api: &ApiContext, place: SecretId<'_>, secret: &str) -> Result<EncryptedValue, ApiError> {
-    let (epoch, key) = newest_key(
-        &api.keys,
-        &state::read_cluster_key_record(&api.replica.view()).or_stop(),
-    )?;
+    let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(&api.replica.view()).or_stop())?;
     Ok(encrypt((epoch, &key), place, secret.as_bytes())
         .ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
 }
@@ -103,21 +85,16 @@ pub(super) async fn list(
 ) -> Result<v1::ListProvidersReply, ApiError> {
     read_barrier(api).await?;
     caller.authorize(&api.replica.view(), Call::ListProviders)?;
-    Ok(v1::ListProvidersReply {
-        providers: read_all(api),
-    })
+    Ok(v1::ListProvidersReply { providers: read_all(api) })
 }
 
 fn read_all(api: &ApiContext) -> Vec<v1::Provider> {
     let view = api.replica.view();
-    let shown = state::providers(&view)
-        .or_stop()
-        .into_iter()
-        .map(|(name, provider)| v1::Provider {
-            has_client_secret: state::client_secret(&view, &name).or_stop().is_some(),
-            redirect_url: sched_web::sign_on_url(&api.config.web_url, &api.config.advertise, &name),
-            ..provider_to_wire(name, provider)
-        });
+    let shown = state::providers(&view).or_stop().into_iter().map(|(name, provider)| v1::Provider {
+        has_client_secret: state::client_secret(&view, &name).or_stop().is_some(),
+        redirect_url: sched_web::sign_on_url(&api.config.web_url, &api.config.advertise, &name),
+        ..provider_to_wire(name, provider)
+    });
     shown.collect()
 }
 
@@ -139,7 +116,5 @@ pub(super) async fn sign_on(
         hash: secret_hash_from_wire(&call.secret_sha256)?,
         is_one_time: call.one_time,
     };
-    Ok(v1::CreateTokenReply {
-        id: propose_new_token(api, &asked, change).await?,
-    })
+    Ok(v1::CreateTokenReply { id: propose_new_token(api, &asked, change).await? })
 }

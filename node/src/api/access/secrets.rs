@@ -32,11 +32,7 @@ const TRIES_ON_CONFLICT_MAX: usize = 5;
 const ENCRYPTION_TAG_BYTES: usize = 16;
 
 pub(in crate::api) fn namespace_or_default(name: String) -> String {
-    if name.is_empty() {
-        DEFAULT_NAMESPACE.to_owned()
-    } else {
-        name
-    }
+    if name.is_empty() { DEFAULT_NAMESPACE.to_owned() } else { name }
 }
 
 pub(super) async fn set(
@@ -51,20 +47,11 @@ pub(super) async fn set(
     for host in hosts.iter().filter_map(AllowList::names).flatten() {
         crate::secrets::parse_host(host)?;
     }
-    let new = NewSecret {
-        namespace: namespace_or_default(call.namespace),
-        name: call.name,
-        value,
-    };
+    let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
     caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
     // A new value keeps the limit of the old one. If that changes meanwhile, so does the version, and this is read again.
     let old_hosts = || {
-        let old = read_record(
-            &api.replica.view(),
-            &Key::Secret(&new.namespace, &new.name),
-            Kind::Secret,
-        )
-        .or_stop();
+        let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name), Kind::Secret).or_stop();
         old.map_or(AllowList::ANY, |old: Secret| old.hosts)
     };
     let change = |version, value| AccessChange::SetSecret {
@@ -97,19 +84,8 @@ pub(in crate::api) async fn store(
             }
             let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(&view).or_stop())?;
             let version = stored + 1;
-            let sealed = encrypt(
-                (epoch, &*key),
-                SecretId {
-                    namespace,
-                    name,
-                    version,
-                },
-                &new.value,
-            );
-            (
-                version,
-                sealed.ok_or_else(|| status::internal_error("a secret could not be encrypted"))?,
-            )
+            let sealed = encrypt((epoch, &*key), SecretId { namespace, name, version }, &new.value);
+            (version, sealed.ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
         };
         match propose(api, &asked, Command::Access(Box::new(change(version, value)))).await {
             Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
@@ -157,10 +133,7 @@ pub(super) async fn delete(
     mut call: DeleteSecretRequest,
 ) -> Result<DeleteSecretReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
-    let delete = AccessChange::DeleteSecret {
-        namespace: namespace_or_default(call.namespace),
-        name: call.name,
-    };
+    let delete = AccessChange::DeleteSecret { namespace: namespace_or_default(call.namespace), name: call.name };
     propose(api, &asked, Command::Access(Box::new(delete))).await?;
     Ok(DeleteSecretReply {})
 }
@@ -183,9 +156,7 @@ pub(super) async fn list(
         let is_locked = |secret: &Secret| key_for_epoch(&keys, &trust, secret.value.epoch).is_none();
         list_visible_secrets(&view, &access, namespace.as_deref(), is_locked).or_stop()
     });
-    Ok(ListSecretsReply {
-        secrets: secrets.await?,
-    })
+    Ok(ListSecretsReply { secrets: secrets.await? })
 }
 
 /// Returns the secrets of a namespace, or all that the caller may see.

@@ -58,20 +58,10 @@ pub(super) async fn revoke(
 pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequest) -> Result<LoginReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let hash = secret_hash_from_wire(&call.secret_sha256)?;
-    let id = propose_new_token(
-        api,
-        &asked,
-        AccessChange::Login {
-            hash,
-            lifetime_ms: call.lifetime_ms,
-        },
-    )
-    .await?;
+    let id = propose_new_token(api, &asked, AccessChange::Login { hash, lifetime_ms: call.lifetime_ms }).await?;
     let token = state::access_token(&api.replica.view(), id).or_stop();
     let token = token.ok_or_else(|| status::not_found(format!("token {id}")))?;
-    Ok(LoginReply {
-        token: Some(token_to_wire(id, &token)),
-    })
+    Ok(LoginReply { token: Some(token_to_wire(id, &token)) })
 }
 
 /// Revokes the caller's own token. Holders of the cluster key have none.

@@ -116,11 +116,7 @@ async fn propose_add_key(
     alone: bool,
     revoke_tokens: bool,
 ) -> Result<(), ApiError> {
-    let add = AccessChange::AddKey {
-        fingerprint: fingerprint.0,
-        alone,
-        revoke_tokens,
-    };
+    let add = AccessChange::AddKey { fingerprint: fingerprint.0, alone, revoke_tokens };
     propose(api, asked, Command::Access(Box::new(add))).await?;
     Ok(())
 }
@@ -141,11 +137,7 @@ async fn create_cluster_key(api: &Arc<ApiContext>, alone: bool) -> Result<Finger
     check_can_add_key(&trust, keys.fingerprint(), stored > members / 2)?;
     let stored = offload(move || {
         let old = keys.newest_cluster_key();
-        let new = if alone {
-            ClusterKey::generate()
-        } else {
-            old.generate_successor()
-        };
+        let new = if alone { ClusterKey::generate() } else { old.generate_successor() };
         let new = new.map_err(|e| e.to_string())?;
         let fingerprint = new.fingerprint();
         keys.add(trust.epoch() + 1, new).map_err(|e| e.to_string())?;
@@ -164,10 +156,7 @@ async fn create_cluster_key(api: &Arc<ApiContext>, alone: bool) -> Result<Finger
 fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {
-        return Err(Rejection::overloaded(
-            "the leader does not have the newest cluster key yet",
-            1000,
-        ));
+        return Err(Rejection::overloaded("the leader does not have the newest cluster key yet", 1000));
     }
     if trust.keys.len() >= CLUSTER_KEYS_MAX {
         return Err(Rejection::wrong_state(
@@ -226,27 +215,14 @@ mod tests {
 
     #[test]
     fn only_the_owner_of_the_newest_key_can_add_another() {
-        let mut trust = ClusterKeyRecord {
-            keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]),
-            ..ClusterKeyRecord::default()
-        };
+        let mut trust =
+            ClusterKeyRecord { keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]), ..ClusterKeyRecord::default() };
         assert_eq!(check_can_add_key(&trust, Fingerprint([1; 16]), true), Ok(()));
         assert!(check_can_add_key(&trust, Fingerprint([0; 16]), true).is_err());
-        assert_eq!(
-            check_can_add_key(&trust, Fingerprint([0; 16]), false),
-            Ok(()),
-            "the newest is lost"
-        );
+        assert_eq!(check_can_add_key(&trust, Fingerprint([0; 16]), false), Ok(()), "the newest is lost");
         assert!(check_can_add_key(&ClusterKeyRecord::default(), Fingerprint([0; 16]), false).is_err());
-        trust.keys = (0..CLUSTER_KEYS_MAX as u32)
-            .map(|epoch| (epoch, [epoch as u8; 16]))
-            .collect();
+        trust.keys = (0..CLUSTER_KEYS_MAX as u32).map(|epoch| (epoch, [epoch as u8; 16])).collect();
         let newest = Fingerprint([CLUSTER_KEYS_MAX as u8 - 1; 16]);
-        assert!(
-            check_can_add_key(&trust, newest, true)
-                .unwrap_err()
-                .to_string()
-                .contains("which is the maximum")
-        );
+        assert!(check_can_add_key(&trust, newest, true).unwrap_err().to_string().contains("which is the maximum"));
     }
 }

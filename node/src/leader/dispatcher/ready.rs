@@ -58,10 +58,7 @@ struct Candidates {
 
 impl Candidates {
     fn push(&mut self, (class, priority): PartitionId, part: &ReadyListPartition) {
-        let namespace = part
-            .demands
-            .as_ref()
-            .map(|demands| Holder::from_name(&demands.namespace));
+        let namespace = part.demands.as_ref().map(|demands| Holder::from_name(&demands.namespace));
         let parts = self.parts.entry(namespace).or_insert_with(|| {
             self.order.insert((Standing::default(), namespace));
             BinaryHeap::new()
@@ -110,12 +107,7 @@ pub(super) struct ReadyList {
 }
 
 fn to_ready_position((class, priority): PartitionId, (due, run): SortKey) -> ReadyPosition {
-    ReadyPosition {
-        class,
-        priority,
-        due,
-        run,
-    }
+    ReadyPosition { class, priority, due, run }
 }
 
 fn decode_ready_key(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
@@ -134,10 +126,7 @@ impl ReadyList {
             return;
         }
         let (id, head) = ((place.class, place.priority), (place.due, place.run));
-        let part = self
-            .parts
-            .entry(id)
-            .or_insert(ReadyListPartition { head, demands: None });
+        let part = self.parts.entry(id).or_insert(ReadyListPartition { head, demands: None });
         part.head = part.head.min(head);
         self.changed.insert(id);
     }
@@ -171,12 +160,8 @@ impl ReadyList {
             stays
         });
         for session in slots.take_freed() {
-            let served = slots
-                .session_queues(session)
-                .filter_map(|queue| self.by_queue.get(queue));
-            let own = slots
-                .session_worker(session)
-                .and_then(|worker| self.by_worker.get(worker));
+            let served = slots.session_queues(session).filter_map(|queue| self.by_queue.get(queue));
+            let own = slots.session_worker(session).and_then(|worker| self.by_worker.get(worker));
             for id in served.chain(own).flatten() {
                 let demands = self.parts.get(id).and_then(|part| part.demands.as_ref());
                 if demands.is_some_and(|demands| slots.matches_demands(session, demands)) {
@@ -219,11 +204,7 @@ impl ReadyList {
             && let Some(id) = firsts.pop(slots)
         {
             let Some(part) = self.parts.get_mut(&id) else { continue };
-            if part
-                .demands
-                .as_ref()
-                .is_some_and(|demands| slots.is_beyond_share(demands))
-            {
+            if part.demands.as_ref().is_some_and(|demands| slots.is_beyond_share(demands)) {
                 self.beyond_share.insert(id);
                 continue;
             }
@@ -248,10 +229,7 @@ impl ReadyList {
                         continue;
                     }
                     page.pop_front();
-                    part.head = page
-                        .front()
-                        .copied()
-                        .unwrap_or((due, RunId::new(run.task, run.number + 1)));
+                    part.head = page.front().copied().unwrap_or((due, RunId::new(run.task, run.number + 1)));
                     let (item, place) = (AssignItem { run, session, prefetch }, to_ready_position(id, (due, run)));
                     if self.assigning.insert(run, place).is_none()
                         && let Some(demands) = &part.demands

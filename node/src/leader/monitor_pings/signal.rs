@@ -57,9 +57,7 @@ impl MonitorPing {
 
     /// Returns the addresses that it may reach.
     pub(super) fn egress_policy(&self) -> EgressRule {
-        self.rules
-            .as_ref()
-            .map_or(EgressRule::PRIVATE, NamespaceRules::egress_rule)
+        self.rules.as_ref().map_or(EgressRule::PRIVATE, NamespaceRules::egress_rule)
     }
 }
 
@@ -115,27 +113,15 @@ mod tests {
     use super::*;
 
     fn signal(url: &str, event: &'static str) -> MonitorPing {
-        MonitorPing {
-            event,
-            run_id: (event != "log").then(|| "1".to_owned()),
-            ..MonitorPing::for_cluster(url)
-        }
+        MonitorPing { event, run_id: (event != "log").then(|| "1".to_owned()), ..MonitorPing::for_cluster(url) }
     }
 
     #[test]
     fn ping_url_path_ends_with_the_event_name() {
         for (url, event, expected) in [
             ("https://hc-ping.com/uuid", "", "https://hc-ping.com/uuid?rid=1"),
-            (
-                "https://hc-ping.com/uuid/",
-                "start",
-                "https://hc-ping.com/uuid/start?rid=1",
-            ),
-            (
-                "https://hc-ping.com/key/slug?create=1",
-                "fail",
-                "https://hc-ping.com/key/slug/fail?create=1&rid=1",
-            ),
+            ("https://hc-ping.com/uuid/", "start", "https://hc-ping.com/uuid/start?rid=1"),
+            ("https://hc-ping.com/key/slug?create=1", "fail", "https://hc-ping.com/key/slug/fail?create=1&rid=1"),
             ("http://127.0.0.1:8000", "log", "http://127.0.0.1:8000/log"),
         ] {
             assert_eq!(signal(url, event).address().unwrap().as_str(), expected);
@@ -150,9 +136,6 @@ mod tests {
         assert_ne!(one, other);
         let lengths: Vec<usize> = one.split('-').map(str::len).collect();
         assert_eq!(lengths, [8, 4, 4, 4, 12]);
-        assert!(
-            one[14..].starts_with('8') && ['8', '9', 'a', 'b'].contains(&one.chars().nth(19).unwrap()),
-            "{one}"
-        );
+        assert!(one[14..].starts_with('8') && ['8', '9', 'a', 'b'].contains(&one.chars().nth(19).unwrap()), "{one}");
     }
 }

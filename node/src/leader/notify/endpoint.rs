@@ -45,9 +45,7 @@ impl Endpoint {
         match format {
             Format::Ntfy => {
                 let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
-                let parts = path
-                    .rsplit_once('/')
-                    .filter(|(_, topic)| topic.len() <= 64 && topic.chars().all(is_plain));
+                let parts = path.rsplit_once('/').filter(|(_, topic)| topic.len() <= 64 && topic.chars().all(is_plain));
                 let (root, topic) =
                     parts.ok_or("does not end with a topic; expected for example https://ntfy.sh/my-topic")?;
                 topic.clone_into(&mut recipient);
@@ -55,10 +53,7 @@ impl Endpoint {
                 url.set_path(&format!("{root}/"));
             }
             Format::PagerDuty => {
-                let key = url
-                    .fragment()
-                    .and_then(|part| part.strip_prefix("key="))
-                    .filter(|key| !key.is_empty());
+                let key = url.fragment().and_then(|part| part.strip_prefix("key=")).filter(|key| !key.is_empty());
                 key.ok_or("has no integration key; expected https://events.pagerduty.com/v2/enqueue#key=KEY")?
                     .clone_into(&mut recipient);
                 url.set_fragment(None);
@@ -67,13 +62,7 @@ impl Endpoint {
             _ => {}
         }
         signing_secrets(url.as_str())?;
-        Ok(Self {
-            format,
-            url,
-            recipient,
-            secrets: Vec::new(),
-            rules: NamespaceRules::default(),
-        })
+        Ok(Self { format, url, recipient, secrets: Vec::new(), rules: NamespaceRules::default() })
     }
 
     /// Checks an address in a task. Only channels track incidents.
@@ -106,11 +95,7 @@ impl Endpoint {
             NotifyTarget::Address(address) => {
                 let rules = NamespaceRules::read(view, namespace).or_stop();
                 check_recipient(&rules, address).map_err(|refusal| refusal.to_string())?;
-                Self {
-                    rules,
-                    ..Self::parse_own(address)?
-                }
-                .with_secrets(shared, view, namespace)
+                Self { rules, ..Self::parse_own(address)? }.with_secrets(shared, view, namespace)
             }
         }
     }
@@ -123,12 +108,10 @@ impl Endpoint {
         namespace: &str,
     ) -> Result<Self, String> {
         for name in signing_secrets(self.url.as_str())? {
-            let value = decrypt_secret(shared, view, (namespace, name), |secret| {
-                may_send_to(&secret.hosts, self.url.as_str())
-            })
-            .or_stop();
-            self.secrets
-                .push(value.map_err(|problem| format!("secret {name:?} {problem}"))?);
+            let value =
+                decrypt_secret(shared, view, (namespace, name), |secret| may_send_to(&secret.hosts, self.url.as_str()))
+                    .or_stop();
+            self.secrets.push(value.map_err(|problem| format!("secret {name:?} {problem}"))?);
         }
         Ok(self)
     }
@@ -144,13 +127,7 @@ impl Endpoint {
     /// Hides the address in an answer. Web servers repeat the path in their errors, and viewers read those.
     pub(super) fn mask(&self, answer: &str) -> String {
         let (path, query) = (self.url.path(), self.url.query().unwrap_or_default());
-        let whole = [
-            path,
-            query,
-            self.url.username(),
-            self.url.password().unwrap_or_default(),
-            &self.recipient,
-        ];
+        let whole = [path, query, self.url.username(), self.url.password().unwrap_or_default(), &self.recipient];
         let parts = whole.into_iter().flat_map(|text| text.split(['/', '&', '=']));
         let parts = parts.filter(|part| part.len() >= SECRET_PART_BYTES_MIN);
         let secrets = whole.into_iter().filter(|text| text.len() > 1).chain(parts);
@@ -180,38 +157,18 @@ mod tests {
     #[test]
     fn addresses_give_format_target_and_recipient() {
         for (address, format, expected) in [
-            (
-                "https://hooks.slack.com/services/a",
-                None,
-                "slack https://hooks.slack.com/services/a ",
-            ),
+            ("https://hooks.slack.com/services/a", None, "slack https://hooks.slack.com/services/a "),
             ("https://notdiscord.com/a", None, "webhook https://notdiscord.com/a "),
-            (
-                "https://ntfy.example.org/push/ops/?auth=a",
-                None,
-                "ntfy https://ntfy.example.org/push/?auth=a ops",
-            ),
+            ("https://ntfy.example.org/push/ops/?auth=a", None, "ntfy https://ntfy.example.org/push/?auth=a ops"),
             (
                 "https://events.eu.pagerduty.com/v2/enqueue#key=K",
                 None,
                 "pagerduty https://events.eu.pagerduty.com/v2/enqueue K",
             ),
-            (
-                "http://am:9093/",
-                Some(Format::Alertmanager),
-                "alertmanager http://am:9093/api/v2/alerts ",
-            ),
-            (
-                "mailto:a#b@example.org",
-                None,
-                "mail mailto:a#b@example.org a#b@example.org",
-            ),
+            ("http://am:9093/", Some(Format::Alertmanager), "alertmanager http://am:9093/api/v2/alerts "),
+            ("mailto:a#b@example.org", None, "mail mailto:a#b@example.org a#b@example.org"),
             ("https://ntfy.sh/", None, "does not end with a topic"),
-            (
-                "https://events.pagerduty.com/v2/enqueue",
-                None,
-                "has no integration key",
-            ),
+            ("https://events.pagerduty.com/v2/enqueue", None, "has no integration key"),
             ("https://example.org:port/", None, "is not an address"),
             ("https://example.org/#a", None, "\"a\" after #"),
             ("mailto:ann@example.org", Some(Format::Slack), "an address with mailto:"),

@@ -42,27 +42,15 @@ pub(super) fn write(to: &Endpoint, message: &Message) -> Body {
         Format::Discord => discord(message),
         Format::Teams => teams(message),
         Format::Ntfy => ntfy(message, &to.recipient),
-        Format::PagerDuty => message
-            .items
-            .iter()
-            .find_map(|item| pagerduty(message, item, &to.recipient))
-            .into(),
-        Format::Alertmanager => message
-            .items
-            .iter()
-            .filter_map(|item| alertmanager(message, item))
-            .collect(),
+        Format::PagerDuty => message.items.iter().find_map(|item| pagerduty(message, item, &to.recipient)).into(),
+        Format::Alertmanager => message.items.iter().filter_map(|item| alertmanager(message, item)).collect(),
         Format::Mail => return message.fit(mail, |_| true),
     })
 }
 
 fn plain(text: &Text) -> String {
     let parts = [&text.headline, &text.details, &text.url].map(String::as_str);
-    parts
-        .into_iter()
-        .filter(|part| !part.is_empty())
-        .collect::<Vec<_>>()
-        .join("\n\n")
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join("\n\n")
 }
 
 /// Returns headline and details in Markdown.
@@ -76,10 +64,7 @@ fn markdown(text: &Text) -> String {
 /// Returns the text for Slack, and for the chats that imitate it.
 fn slack_text(message: &Message, chars_max: usize) -> String {
     let write = |text: &Text| {
-        let escaped = markdown(text)
-            .replace('&', "&amp;")
-            .replace('<', "&lt;")
-            .replace('>', "&gt;");
+        let escaped = markdown(text).replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
         format!("{escaped}\n<{}>", text.url)
     };
     message.fit(write, |text| text.encode_utf16().count() <= chars_max)
@@ -106,13 +91,7 @@ fn webhook_fields(item: &Item) -> Value {
             "text": report.sentence(),
             "advice": report.advice,
         }),
-        Event::End {
-            state,
-            reason,
-            exit_code,
-            attempts,
-            scheduled_at,
-        } => json!({
+        Event::End { state, reason, exit_code, attempts, scheduled_at } => json!({
             "event": "end",
             "state": state.as_str(),
             "reason": reason,
@@ -149,11 +128,7 @@ fn discord(message: &Message) -> Value {
 fn teams(message: &Message) -> Value {
     let block = |text: &str, font: &str| json!({"type": "RichTextBlock", "spacing": "Small", "inlines": [{"type": "TextRun", "text": text, "fontType": font}]});
     let write = |text: &Text| {
-        let details = text
-            .details
-            .lines()
-            .filter(|line| !line.is_empty())
-            .map(|line| block(line, "Monospace"));
+        let details = text.details.lines().filter(|line| !line.is_empty()).map(|line| block(line, "Monospace"));
         let body: Value = [block(&text.headline, "Default")].into_iter().chain(details).collect();
         let open = json!({"type": "Action.OpenUrl", "title": "Open the dashboard", "url": text.url});
         let card = json!({"type": "AdaptiveCard", "version": "1.2", "body": body, "actions": [open]});
@@ -163,10 +138,7 @@ fn teams(message: &Message) -> Value {
 }
 
 fn ntfy(message: &Message, topic: &str) -> Value {
-    let is_urgent = message
-        .items
-        .iter()
-        .any(|item| !item.is_closed() && item.severity() == "critical");
+    let is_urgent = message.items.iter().any(|item| !item.is_closed() && item.severity() == "critical");
     let priority = if is_urgent { 4 } else { 3 };
     let write = |text: &Text| json!({"topic": topic, "message": plain(text), "click": text.url, "priority": priority});
     message.fit(write, |body| body.to_string().len() <= NTFY_BODY_BYTES_MAX)
@@ -196,11 +168,7 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
     let Event::Problem { id, since, .. } = &item.notice.event else {
         return None;
     };
-    let ends_at = message.now.plus_millis(if item.is_closed() {
-        -ALERT_END_MARGIN_MS
-    } else {
-        ALERT_LIFETIME_MS
-    });
+    let ends_at = message.now.plus_millis(if item.is_closed() { -ALERT_END_MARGIN_MS } else { ALERT_LIFETIME_MS });
     // Its templates pass text on to Slack without escaping it.
     let annotation = |text: &str| defuse(text).replace("<!", "< !");
     Some(json!({
@@ -221,10 +189,7 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
 }
 
 fn mail(text: &Text) -> Body {
-    Body::Mail {
-        subject: shortened_to(&text.headline, MAIL_SUBJECT_CHARS_MAX),
-        text: plain(text) + "\n",
-    }
+    Body::Mail { subject: shortened_to(&text.headline, MAIL_SUBJECT_CHARS_MAX), text: plain(text) + "\n" }
 }
 
 #[cfg(test)]
@@ -247,11 +212,7 @@ mod tests {
                 run: Some(RunId::new(TaskId(task), 87)),
                 ..Report::default()
             };
-            let problem = Problem::new(
-                ProblemId::new(ProblemKind::Failing, "shop", task),
-                report,
-                Timestamp::EPOCH,
-            );
+            let problem = Problem::new(ProblemId::new(ProblemKind::Failing, "shop", task), report, Timestamp::EPOCH);
             let notice =
                 Notification::for_problem(&NotifyTarget::Channel("ops".into()), &problem, stage, Timestamp::EPOCH);
             Item::new(notice, &TimeZone::get("Europe/Zurich").unwrap(), DASHBOARD)
@@ -278,21 +239,14 @@ mod tests {
         let units = |text: &Value| text.as_str().unwrap().encode_utf16().count();
         for filler in ["x", "&", "@", "\"", "\u{1f4be}"] {
             for count in [1, 2, 500] {
-                let message = message(
-                    count,
-                    Stage::Opened,
-                    &filler.repeat(1500),
-                    &(filler.repeat(1000 / filler.len()) + "END"),
-                );
+                let message =
+                    message(count, Stage::Opened, &filler.repeat(1500), &(filler.repeat(1000 / filler.len()) + "END"));
                 let bodies = [slack(&message), discord(&message), teams(&message), ntfy(&message, "t")];
                 assert!(units(&bodies[0]["blocks"][0]["text"]["text"]) <= 3000);
                 assert!(units(&bodies[1]["content"]) <= 2000);
                 assert!(bodies[2].to_string().len() <= 28_000 && bodies[3].to_string().len() < 4096);
                 for body in bodies.map(|body| body.to_string()) {
-                    assert!(
-                        body.contains(DASHBOARD) && (count > 1 || body.contains("END")),
-                        "{body}"
-                    );
+                    assert!(body.contains(DASHBOARD) && (count > 1 || body.contains("END")), "{body}");
                 }
                 let event = pagerduty(&message, &message.items[0], "k").unwrap();
                 assert!(event["payload"]["summary"].as_str().unwrap().len() <= 1024);
@@ -323,26 +277,13 @@ mod tests {
     #[test]
     fn closing_resolves_the_same_incident() {
         let stages = [Stage::Opened, Stage::Closed].map(|stage| message(2, stage, stage.as_str(), ""));
-        let [opened, closed] = stages
-            .each_ref()
-            .map(|message| pagerduty(message, &message.items[0], "k").unwrap());
-        assert_eq!(
-            [&opened["event_action"], &closed["event_action"]],
-            ["trigger", "resolve"]
-        );
+        let [opened, closed] = stages.each_ref().map(|message| pagerduty(message, &message.items[0], "k").unwrap());
+        assert_eq!([&opened["event_action"], &closed["event_action"]], ["trigger", "resolve"]);
         assert_eq!(opened["dedup_key"], closed["dedup_key"]);
-        assert_ne!(
-            opened["dedup_key"],
-            pagerduty(&stages[0], &stages[0].items[1], "k").unwrap()["dedup_key"]
-        );
-        let [opened, closed] = stages
-            .each_ref()
-            .map(|message| alertmanager(message, &message.items[0]).unwrap());
+        assert_ne!(opened["dedup_key"], pagerduty(&stages[0], &stages[0].items[1], "k").unwrap()["dedup_key"]);
+        let [opened, closed] = stages.each_ref().map(|message| alertmanager(message, &message.items[0]).unwrap());
         assert_eq!(opened["labels"], closed["labels"]);
-        assert_eq!(
-            closed["endsAt"], closed["startsAt"],
-            "an end before the start is refused"
-        );
+        assert_eq!(closed["endsAt"], closed["startsAt"], "an end before the start is refused");
     }
 
     #[test]

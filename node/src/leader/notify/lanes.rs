@@ -54,11 +54,7 @@ impl Lane {
     fn due_at(&self) -> Option<Instant> {
         let (first, last) = self.arrivals?;
         let waits = self.way.gathers && self.waiting.len() < self.way.items_max;
-        Some(if waits {
-            (last + QUIET_PERIOD).min(first + GATHERING_PERIOD_MAX)
-        } else {
-            first
-        })
+        Some(if waits { (last + QUIET_PERIOD).min(first + GATHERING_PERIOD_MAX) } else { first })
     }
 }
 
@@ -74,12 +70,7 @@ pub(super) struct Lanes {
 impl Lanes {
     /// Returns lanes in which `share` notifications of a namespace can wait.
     pub(super) fn new(share: usize) -> Self {
-        Self {
-            lanes: BTreeMap::new(),
-            idle: Vec::new(),
-            waiting: Shares::default(),
-            share,
-        }
+        Self { lanes: BTreeMap::new(), idle: Vec::new(), waiting: Shares::default(), share }
     }
 
     /// Asks for a message, with a notification or without one. If its namespace has used up its share, drops and returns the oldest
@@ -88,18 +79,13 @@ impl Lanes {
         let namespace = Holder::from_name(&way.namespace);
         let lane = self.lanes.entry(way.lane).or_insert_with(|| {
             self.idle.push(way.lane);
-            Lane {
-                way: way.clone(),
-                waiting: VecDeque::new(),
-                arrivals: None,
-            }
+            Lane { way: way.clone(), waiting: VecDeque::new(), arrivals: None }
         });
         lane.way = way;
         lane.arrivals = Some((lane.arrivals.map_or(now, |(first, _)| first), now));
         let is_full = !self.waiting.has_room_for(namespace, self.share);
         let oldest = is_full.then(|| lane.waiting.iter().position(|(_, holder, _)| *holder == namespace));
-        lane.waiting
-            .push_back((number?, namespace, self.waiting.take(namespace)));
+        lane.waiting.push_back((number?, namespace, self.waiting.take(namespace)));
         lane.waiting.remove(oldest??).map(|(number, ..)| number)
     }
 
@@ -118,13 +104,7 @@ impl Lanes {
             let count = lane.waiting.len().min(lane.way.items_max);
             let numbers = lane.waiting.drain(..count).map(|(number, ..)| number).collect();
             lane.arrivals = lane.arrivals.filter(|_| !lane.waiting.is_empty());
-            batches.push(Batch {
-                way: lane.way.clone(),
-                numbers,
-                tries: 0,
-                not_before: now,
-                pauses_receiver: false,
-            });
+            batches.push(Batch { way: lane.way.clone(), numbers, tries: 0, not_before: now, pauses_receiver: false });
             false
         });
         batches

@@ -32,14 +32,8 @@ impl Item {
     pub(super) fn new(notice: Notification, zone: &TimeZone, dashboard: &str) -> Self {
         let report = &notice.report;
         let mut sentence = match &notice.event {
-            Event::Problem {
-                stage: Stage::Reminder,
-                since,
-                ..
-            } => format!("Open since {since}: "),
-            Event::Problem {
-                stage: Stage::Closed, ..
-            } => "Closed: ".to_owned(),
+            Event::Problem { stage: Stage::Reminder, since, .. } => format!("Open since {since}: "),
+            Event::Problem { stage: Stage::Closed, .. } => "Closed: ".to_owned(),
             _ if report.name.is_empty() => "Scheduler: ".to_owned(),
             _ => String::new(),
         };
@@ -65,13 +59,7 @@ impl Item {
 
     /// Identifies the notification. It is the same in every attempt and under every leader.
     pub(super) fn id(&self) -> String {
-        let Notification {
-            at,
-            event,
-            report,
-            namespace,
-            ..
-        } = &self.notice;
+        let Notification { at, event, report, namespace, .. } = &self.notice;
         let cause = match event {
             Event::Problem { id, stage, .. } => format!("{id} {}", stage.as_str()),
             Event::End { attempts, .. } => attempts.to_string(),
@@ -81,13 +69,7 @@ impl Item {
     }
 
     pub(super) fn is_closed(&self) -> bool {
-        matches!(
-            self.notice.event,
-            Event::Problem {
-                stage: Stage::Closed,
-                ..
-            }
-        )
+        matches!(self.notice.event, Event::Problem { stage: Stage::Closed, .. })
     }
 
     /// Returns the severity, in the words that Alertmanager's users and PagerDuty have in common.
@@ -159,19 +141,11 @@ impl Message {
             [item] => {
                 let output = &item.notice.report.output;
                 let start = output.ceil_char_boundary(output.len() - output.len() * size / DESCRIBED_ITEMS_MAX);
-                (
-                    shortened_to(&item.sentence, 100 + 40 * size),
-                    output[start..].to_owned(),
-                    item.url.clone(),
-                )
+                (shortened_to(&item.sentence, 100 + 40 * size), output[start..].to_owned(), item.url.clone())
             }
             _ => (self.count_stages(), self.list(size), format!("{}/now", self.dashboard)),
         };
-        Text {
-            headline: defuse(&headline),
-            details: defuse(&details),
-            url,
-        }
+        Text { headline: defuse(&headline), details: defuse(&details), url }
     }
 
     fn count_stages(&self) -> String {
@@ -180,15 +154,8 @@ impl Message {
             let count = self.items.iter().filter(has_stage).count();
             (count > 0).then(|| format!("{count} {words}"))
         };
-        let stages = [
-            (Stage::Opened, "new"),
-            (Stage::Reminder, "still open"),
-            (Stage::Closed, "closed"),
-        ];
-        format!(
-            "Problems: {}.",
-            stages.into_iter().filter_map(count).collect::<Vec<_>>().join(", ")
-        )
+        let stages = [(Stage::Opened, "new"), (Stage::Reminder, "still open"), (Stage::Closed, "closed")];
+        format!("Problems: {}.", stages.into_iter().filter_map(count).collect::<Vec<_>>().join(", "))
     }
 
     fn list(&self, size: usize) -> String {
@@ -213,15 +180,7 @@ impl Message {
 
 /// Breaks mentions, links, the end of a code block, and the functions of Adaptive Cards.
 pub(super) fn defuse(text: &str) -> String {
-    const REPLACEMENTS: [(&str, &str); 6] = [
-        ("@", "@\u{200b}"),
-        ("://", "[:]//"),
-        ("www.", "www[.]"),
-        ("](", "] ("),
-        ("`", "'"),
-        ("{{", "{ { "),
-    ];
-    REPLACEMENTS
-        .iter()
-        .fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
+    const REPLACEMENTS: [(&str, &str); 6] =
+        [("@", "@\u{200b}"), ("://", "[:]//"), ("www.", "www[.]"), ("](", "] ("), ("`", "'"), ("{{", "{ { ")];
+    REPLACEMENTS.iter().fold(text.to_owned(), |text, (from, to)| text.replace(from, to))
 }

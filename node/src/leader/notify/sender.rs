@@ -45,10 +45,7 @@ pub(super) struct Answer {
 
 impl Answer {
     pub(super) fn new(status: impl Into<String>) -> Self {
-        Self {
-            status: status.into(),
-            ..Self::default()
-        }
+        Self { status: status.into(), ..Self::default() }
     }
 }
 
@@ -77,10 +74,7 @@ impl Sender {
     pub(super) fn new(shared: &SharedNodeState) -> Self {
         let options = shared.mail_options();
         let clock = WorkerClock::new(clock::time_since_boot, clock::wall_clock_now);
-        Self {
-            mail: MailExecutor::new(options.clone(), clock),
-            options,
-        }
+        Self { mail: MailExecutor::new(options.clone(), clock), options }
     }
 
     /// Sends messages in order, up to the first one that must be repeated. A refusal of one counts for all.
@@ -101,16 +95,7 @@ impl Sender {
             Body::Json(body) => post(to, &message.id(), body.to_string()).await,
             Body::Mail { subject, text } => {
                 let to = vec![to.recipient.clone()];
-                self.send_mail(
-                    &message.id(),
-                    MailAction {
-                        to,
-                        subject,
-                        text,
-                        ..MailAction::default()
-                    },
-                )
-                .await
+                self.send_mail(&message.id(), MailAction { to, subject, text, ..MailAction::default() }).await
             }
         }
     }
@@ -120,10 +105,7 @@ impl Sender {
             // The next leader may have one.
             return SendOutcome::Later(Answer::new(problem));
         }
-        let (mail, id) = (
-            Action::Mail(mail),
-            message_id(&format!("notify-{id}"), &(self.options.cluster)()),
-        );
+        let (mail, id) = (Action::Mail(mail), message_id(&format!("notify-{id}"), &(self.options.cluster)()));
         match tokio::time::timeout(self.options.timeout, self.mail.deliver(&mail, &id, &mut Vec::new())).await {
             Ok(Ok(_)) => SendOutcome::Taken(Answer::new("the relay accepted the mail")),
             Ok(Err(outcome)) => classify_mail_outcome(outcome),
@@ -155,14 +137,7 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
             let retry_after =
                 requested_delay_ms(status, response.headers(), clock::wall_clock_now()).map(Duration::from_millis);
             let body = shortened_to(to.mask(&read_answer(response).await).trim(), ANSWER_CHARS_MAX).to_string();
-            classify_http_status(
-                status,
-                Answer {
-                    status: format!("answered {status}"),
-                    body,
-                    retry_after,
-                },
-            )
+            classify_http_status(status, Answer { status: format!("answered {status}"), body, retry_after })
         }
         // Addresses of webhooks are secrets: none goes to the log.
         Err(e) if e.is_builder() => SendOutcome::Refused(Answer::new(format_error_chain(&e.without_url()))),
@@ -194,10 +169,7 @@ fn classify_http_status(status: StatusCode, answer: Answer) -> SendOutcome {
 
 fn classify_mail_outcome(outcome: Outcome) -> SendOutcome {
     let answer = |reason| match outcome.exit_code {
-        Some(code) => Answer {
-            body: reason,
-            ..Answer::new(format!("the relay answered {code}"))
-        },
+        Some(code) => Answer { body: reason, ..Answer::new(format!("the relay answered {code}")) },
         None => Answer::new(reason),
     };
     match outcome.verdict {
@@ -216,40 +188,14 @@ mod tests {
     #[test]
     fn only_temporary_failures_are_retried() {
         use SendOutcome::{Later, Refused, Taken};
-        for (status, again) in [
-            (500, true),
-            (503, true),
-            (429, true),
-            (301, false),
-            (400, false),
-            (404, false),
-        ] {
+        for (status, again) in [(500, true), (503, true), (429, true), (301, false), (400, false), (404, false)] {
             let status = StatusCode::from_u16(status).unwrap_or_default();
-            assert_eq!(
-                matches!(classify_http_status(status, Answer::default()), Later(_)),
-                again,
-                "{status}"
-            );
-            assert!(
-                !matches!(classify_http_status(status, Answer::default()), Taken(_)),
-                "{status}"
-            );
+            assert_eq!(matches!(classify_http_status(status, Answer::default()), Later(_)), again, "{status}");
+            assert!(!matches!(classify_http_status(status, Answer::default()), Taken(_)), "{status}");
         }
-        assert!(matches!(
-            classify_http_status(StatusCode::NO_CONTENT, Answer::default()),
-            Taken(_)
-        ));
-        assert!(matches!(
-            classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)),
-            Later(_)
-        ));
-        assert!(matches!(
-            classify_mail_outcome(Outcome::failure("no connection")),
-            Later(_)
-        ));
-        assert!(matches!(
-            classify_mail_outcome(Outcome::failure("5xx").with_code(550)),
-            Refused(_)
-        ));
+        assert!(matches!(classify_http_status(StatusCode::NO_CONTENT, Answer::default()), Taken(_)));
+        assert!(matches!(classify_mail_outcome(Outcome::snooze(1, "4xx").with_code(451)), Later(_)));
+        assert!(matches!(classify_mail_outcome(Outcome::failure("no connection")), Later(_)));
+        assert!(matches!(classify_mail_outcome(Outcome::failure("5xx").with_code(550)), Refused(_)));
     }
 }

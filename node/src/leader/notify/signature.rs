@@ -44,10 +44,7 @@ mod tests {
         let plain = Bytes::from_static(b"MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw");
         let both = format!("{expected} {expected}");
         assert_eq!(sign(&[secret, plain], id, 1_614_265_330, body), both);
-        assert_ne!(
-            sign(&[Bytes::from_static(b"not base64!")], id, 1_614_265_330, body),
-            expected
-        );
+        assert_ne!(sign(&[Bytes::from_static(b"not base64!")], id, 1_614_265_330, body), expected);
     }
 
     /// The signature is that of standardwebhooks 1.4.2 for Python, with both secrets.

@@ -70,12 +70,7 @@ impl Poll {
             ));
         }
         hello.draining |= request.leave;
-        Ok(Self {
-            hello,
-            running,
-            ended,
-            request,
-        })
+        Ok(Self { hello, running, ended, request })
     }
 
     pub(super) fn journal(&self) -> u128 {
@@ -91,21 +86,13 @@ impl Poll {
     }
 
     fn longest_wait(&self) -> Duration {
-        let most = if self.running.is_empty() && self.ended.is_empty() {
-            HEARTBEAT_INTERVAL
-        } else {
-            BUSY_WAIT_MAX
-        };
-        self.request
-            .wait_ms
-            .map_or(most, |ms| Duration::from_millis(ms).min(most))
+        let most = if self.running.is_empty() && self.ended.is_empty() { HEARTBEAT_INTERVAL } else { BUSY_WAIT_MAX };
+        self.request.wait_ms.map_or(most, |ms| Duration::from_millis(ms).min(most))
     }
 }
 
 fn keys<'a>(attempts: impl IntoIterator<Item = &'a Attempt>) -> impl Iterator<Item = AttemptKey> {
-    let read = attempts
-        .into_iter()
-        .flat_map(|attempt| attempt_from_wire(Some(attempt)));
+    let read = attempts.into_iter().flat_map(|attempt| attempt_from_wire(Some(attempt)));
     read.map(|(run, token)| (token, run))
 }
 
@@ -151,10 +138,7 @@ impl PolledConnection {
         poll: &Poll,
     ) -> Result<Self, Status> {
         let (link, messages) = Link::new();
-        let hello = Hello {
-            held: poll.running.union(&poll.ended).map(to_wire).collect(),
-            ..poll.hello.clone()
-        };
+        let hello = Hello { held: poll.running.union(&poll.ended).map(to_wire).collect(), ..poll.hello.clone() };
         let opened = open_session(&shared, &term, caller, hello, &link).await;
         Ok(Self {
             worker: opened.map_err(|failure| convert::status_from_failure(&failure))?,
@@ -181,12 +165,7 @@ impl PolledConnection {
     /// Passes a poll on, and waits for its confirmation and for news. It can be dropped at any wait.
     pub(super) async fn answer(&mut self, mut poll: Poll) -> Result<PollReply, Status> {
         // A worker that has just found the leader needs its contact confirmed at once.
-        let until = Instant::now()
-            + if self.is_new {
-                Duration::ZERO
-            } else {
-                poll.longest_wait()
-            };
+        let until = Instant::now() + if self.is_new { Duration::ZERO } else { poll.longest_wait() };
         self.receive_queued(&poll);
         let message = self.accept(&mut poll);
         self.send(message).await;
@@ -219,27 +198,13 @@ impl PolledConnection {
     /// Closes the session. First refuses the attempts that never arrived, because a granted one would be LOST.
     async fn leave(&mut self, mut poll: Poll) -> Result<(), Status> {
         poll.ended.extend(self.offered.keys());
-        let refuse = |key| pb::Nack {
-            attempt: Some(to_wire(key)),
-            reason: "it has left".to_owned(),
-        };
-        self.send(FromWorker {
-            nacks: poll.ended.iter().map(refuse).collect(),
-            ..FromWorker::default()
-        })
-        .await;
+        let refuse = |key| pb::Nack { attempt: Some(to_wire(key)), reason: "it has left".to_owned() };
+        self.send(FromWorker { nacks: poll.ended.iter().map(refuse).collect(), ..FromWorker::default() }).await;
         while self.recorded != poll.ended {
             self.receive_next(&poll).await?;
         }
-        let goodbye = Some(pb::Goodbye {
-            empty: true,
-            ..pb::Goodbye::default()
-        });
-        self.send(FromWorker {
-            goodbye,
-            ..FromWorker::default()
-        })
-        .await;
+        let goodbye = Some(pb::Goodbye { empty: true, ..pb::Goodbye::default() });
+        self.send(FromWorker { goodbye, ..FromWorker::default() }).await;
         Ok(())
     }
 
@@ -247,11 +212,7 @@ impl PolledConnection {
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
         let view = self.shared.replica.shared_view();
         // A late poll may have opened the session, without these attempts.
-        for key @ (token, run) in poll
-            .running
-            .difference(&self.running)
-            .filter(|key| !self.offered.contains_key(key))
-        {
+        for key @ (token, run) in poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key)) {
             let run = state::read_run(&view, *run).or_stop();
             if decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
                 != HeldAttemptAction::Continue
@@ -260,8 +221,7 @@ impl PolledConnection {
             }
         }
         self.offered.retain(|key, _| !poll.lists(key));
-        self.stopping
-            .retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
+        self.stopping.retain(|key, _| poll.running.contains(key) || self.offered.contains_key(key));
         self.recorded.retain(|key| poll.ended.contains(key));
         let tails = std::mem::take(&mut poll.request.outputs);
         let tails: BTreeMap<_, _> = tails.iter().flat_map(|tail| keys(&tail.attempt).zip([tail])).collect();
@@ -309,8 +269,7 @@ impl PolledConnection {
     /// Takes a message of the leader. A grant only ends the wait: the tables say which attempts may start.
     fn receive(&mut self, message: ToWorker, poll: &Poll) {
         self.confirmed_seq = self.confirmed_seq.max(message.heartbeat_ack.map(|ack| ack.seq));
-        self.recorded
-            .extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
+        self.recorded.extend(keys(&message.recorded).filter(|key| poll.ended.contains(key)));
         for run in message.runs {
             let unlisted = keys(&run.attempt).find(|key| !poll.lists(key));
             self.offered.extend(unlisted.map(|key| (key, run)));
@@ -319,8 +278,7 @@ impl PolledConnection {
             self.stopping.entry(key).or_default();
         }
         for request in message.output_requests {
-            self.readers
-                .add(&self.shared.replica.shared_view(), request, &poll.running);
+            self.readers.add(&self.shared.replica.shared_view(), request, &poll.running);
         }
     }
 
@@ -347,9 +305,7 @@ impl PolledConnection {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
                 let must_wait = has_several && waits_to_be_alone(&run, self.shared.clock.now());
-                message
-                    .grant_requests
-                    .extend((may_grant && !must_wait).then(|| to_wire(key)));
+                message.grant_requests.extend((may_grant && !must_wait).then(|| to_wire(key)));
             } else if bytes < START_BYTES_MAX {
                 bytes += offer.encoded_len();
                 start.push(offer.clone());
@@ -375,18 +331,12 @@ impl PolledConnection {
 }
 
 fn waits_to_be_alone(run: &Run, now: Timestamp) -> bool {
-    let waited_ms = run
-        .attempts
-        .last()
-        .map(|attempt| now.millis_since(attempt.assigned_at).abs());
+    let waited_ms = run.attempts.last().map(|attempt| now.millis_since(attempt.assigned_at).abs());
     run.isolation() == Some(Isolation::Alone) && waited_ms < Some(LONE_RUN_WAIT_MS_MAX)
 }
 
 fn closed_error() -> Status {
-    status::failure(
-        FailureKind::OutcomeUnknown,
-        "the leader has changed, or the session has expired; poll again",
-    )
+    status::failure(FailureKind::OutcomeUnknown, "the leader has changed, or the session has expired; poll again")
 }
 
 /// Returns the report for an attempt that its worker has stopped listing. It has no effect on an attempt that is recorded.

@@ -31,29 +31,19 @@ pub(super) struct OutputReaders {
 
 impl OutputReaders {
     pub(super) fn new(link: Arc<Link>) -> Self {
-        Self {
-            link,
-            waiting: Vec::new(),
-            has_new: false,
-        }
+        Self { link, waiting: Vec::new(), has_new: false }
     }
 
     /// Adds a reader of a running attempt. Others are sent to the record of their run.
     pub(super) fn add(&mut self, view: &impl View, request: OutputRequest, running: &BTreeSet<AttemptKey>) {
-        let run = run_id_from_wire(request.run)
-            .ok()
-            .and_then(|run| state::read_run(view, run).or_stop());
+        let run = run_id_from_wire(request.run).ok().and_then(|run| state::read_run(view, run).or_stop());
         let newest = run.filter(|run| run.attempts_count == request.attempt_number);
         let attempt = newest.and_then(|run| Some((run.attempts.last()?.token, run.id)));
         let Some(attempt) = attempt.filter(|attempt| running.contains(attempt)) else {
             return self.link.deliver_output(empty_chunk(&request, OutputStatus::NotFound));
         };
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into());
-        self.waiting.push(Reader {
-            attempt,
-            request,
-            until,
-        });
+        self.waiting.push(Reader { attempt, request, until });
         self.has_new = true;
     }
 
@@ -93,8 +83,7 @@ impl OutputReaders {
         let is_over =
             |reader: &mut Reader| !running.contains(&reader.attempt) || reader.until.elapsed() >= OUTPUT_TIMEOUT;
         for reader in self.waiting.extract_if(.., is_over) {
-            self.link
-                .deliver_output(empty_chunk(&reader.request, OutputStatus::NotFound));
+            self.link.deliver_output(empty_chunk(&reader.request, OutputStatus::NotFound));
         }
     }
 }

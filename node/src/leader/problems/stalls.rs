@@ -80,10 +80,7 @@ impl Lines {
             runs.extend(state::read_run(view, state::decode_run_id(key)?)?);
         }
         for run in runs.iter().filter(|run| run.application_queue().is_some()) {
-            let id = run
-                .group_line()
-                .filter(|_| run.state == RunState::Blocked)
-                .or_else(|| run.queue_line());
+            let id = run.group_line().filter(|_| run.state == RunState::Blocked).or_else(|| run.queue_line());
             let Some(id) = id.filter(|id| !self.0.contains_key(id)) else {
                 continue;
             };
@@ -101,12 +98,7 @@ impl Lines {
                     Some(line) if line.witness == run.id && run.reason.is_empty() => line.reason.clone(),
                     _ => shortened_to(&run.reason, REASON_CHARS_MAX),
                 };
-                let mut line = Line {
-                    witness: run.id,
-                    reason,
-                    since,
-                    resumed_at,
-                };
+                let mut line = Line { witness: run.id, reason, since, resumed_at };
                 if advanced.contains(&id) {
                     line.advance(now);
                 }
@@ -125,14 +117,9 @@ impl Lines {
         has_worker: impl Fn(&Run) -> bool,
     ) -> Result<Vec<(ProblemId, Report)>, StorageFault> {
         let open = known.iter().filter(|problem| problem.id.kind == ProblemKind::Waiting);
-        let open: BTreeMap<_, _> = open
-            .filter_map(|problem| Some((problem.report.run?, problem)))
-            .collect();
-        let mut stalled = Vec::from_iter(
-            self.0
-                .values()
-                .filter(|line| line.is_stalled(now) || line.resumed_at.is_some()),
-        );
+        let open: BTreeMap<_, _> = open.filter_map(|problem| Some((problem.report.run?, problem))).collect();
+        let mut stalled =
+            Vec::from_iter(self.0.values().filter(|line| line.is_stalled(now) || line.resumed_at.is_some()));
         stalled.sort_by_key(|line| (!line.is_stalled(now), !open.contains_key(&line.witness)));
         let (mut queues, mut reports) = (BTreeSet::new(), Vec::new());
         for line in stalled {
@@ -145,10 +132,7 @@ impl Lines {
             let report = match (line.is_stalled(now), open.get(&run.id)) {
                 (true, Some(problem)) if problem.report.advice == STALL_ADVICE => Some(problem.report.clone()),
                 (true, _) => Some(describe_stall(view, &run, line)?),
-                (false, _) => known
-                    .iter()
-                    .find(|problem| problem.id == id)
-                    .map(|_| describe_recovery(&run)),
+                (false, _) => known.iter().find(|problem| problem.id == id).map(|_| describe_recovery(&run)),
             };
             reports.extend(report.map(|report| (id, report)));
         }
@@ -159,9 +143,7 @@ impl Lines {
 fn is_reported_as_recovering(view: &impl View, run: &Run, known: &[Problem]) -> Result<bool, StorageFault> {
     let status = state::read_task_status(view, run.id.task)?;
     let id = status.map(|status| ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status));
-    Ok(known
-        .iter()
-        .any(|problem| problem.report.run.is_none() && Some(&problem.id) == id.as_ref()))
+    Ok(known.iter().any(|problem| problem.report.run.is_none() && Some(&problem.id) == id.as_ref()))
 }
 
 /// Whether a run is due, and does not get to work. A pause and the delay of a try are intended.
@@ -194,18 +176,10 @@ fn describe_recovery(witness: &Run) -> Report {
 }
 
 fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report, StorageFault> {
-    let mut text = format!(
-        "stands still: run {} waits, and none has ended since {}.",
-        witness.id, line.since
-    );
+    let mut text = format!("stands still: run {} waits, and none has ended since {}.", witness.id, line.since);
     let (workers, mut holders) = find_slot_holders(view, witness)?;
     let mut held = "The slots of its workers are".to_owned();
-    if let Some(group) = witness
-        .policy
-        .group
-        .as_ref()
-        .filter(|_| witness.state == RunState::Blocked)
-    {
+    if let Some(group) = witness.policy.group.as_ref().filter(|_| witness.state == RunState::Blocked) {
         text += &format!(" It waits for the group {}", group.name);
         text.extend(witness.policy.rate.map(|rate| format!(", which has the rate {rate}")));
         text += ".";
@@ -239,10 +213,7 @@ fn find_slot_holders(view: &impl View, witness: &Run) -> Result<(Vec<String>, Ve
     for (id, session) in state::sessions(view)? {
         if demands.allows_session(&session) && holders.len() < HOLDERS_READ_MAX {
             workers.push(session.worker);
-            for run in state::runs_held_by(view, id)?
-                .into_iter()
-                .filter(|run| *run != witness.id)
-            {
+            for run in state::runs_held_by(view, id)?.into_iter().filter(|run| *run != witness.id) {
                 holders.extend(state::read_run(view, run)?);
             }
         }
@@ -255,15 +226,9 @@ fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Res
     holders.sort_by_key(|run| run.attempts.last().map(|attempt| attempt.token));
     let own = holders.iter().filter(|run| run.namespace == namespace);
     let mut names = Vec::new();
-    for (id, attempt) in own
-        .filter_map(|run| Some((run.id, run.attempts.last()?)))
-        .take(HOLDERS_NAMED_MAX)
-    {
+    for (id, attempt) in own.filter_map(|run| Some((run.id, run.attempts.last()?))).take(HOLDERS_NAMED_MAX) {
         let name = Report::for_task(view, id.task, String::new())?.name;
-        names.push(format!(
-            "{name} (run {id}) on {} since {}",
-            attempt.worker, attempt.assigned_at
-        ));
+        names.push(format!("{name} (run {id}) on {} since {}", attempt.worker, attempt.assigned_at));
     }
     match holders.len() - names.len() {
         0 => {}

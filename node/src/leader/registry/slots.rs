@@ -56,9 +56,7 @@ fn backfill_holder(demands: &WorkerRequirements) -> Holder {
 
 impl SlotShares {
     fn take(&mut self, demands: &WorkerRequirements, token: Option<AttemptToken>) -> HeldSlot {
-        let backfill = demands
-            .is_backfill
-            .then(|| self.backfills.take(backfill_holder(demands)));
+        let backfill = demands.is_backfill.then(|| self.backfills.take(backfill_holder(demands)));
         let places = (self.namespaces.take(Holder::from_name(&demands.namespace)), backfill);
         HeldSlot { token, _places: places }
     }
@@ -79,12 +77,7 @@ impl SessionEntry {
     }
 
     pub(super) fn meets_requirements(&self, demands: &WorkerRequirements) -> bool {
-        demands.allows_worker(
-            &self.worker,
-            &self.queues,
-            (&self.labels, self.dedicated),
-            &self.namespaces,
-        )
+        demands.allows_worker(&self.worker, &self.queues, (&self.labels, self.dedicated), &self.namespaces)
     }
 
     fn rank(&self, id: SessionId) -> Option<AssignmentRank> {
@@ -110,10 +103,7 @@ impl State {
                 && let Some((token, _)) = run.state.current_attempt_and_session()
             {
                 suspect = suspect.or(run.isolation().map(|isolation| (run.id, isolation)));
-                attempts.push((
-                    run.id,
-                    self.shares.take(&WorkerRequirements::from_run(&run), Some(token)),
-                ));
+                attempts.push((run.id, self.shares.take(&WorkerRequirements::from_run(&run), Some(token))));
             }
         }
         self.update_session(id, |entry| {
@@ -202,18 +192,10 @@ impl Slots<'_> {
         // The worker of a child is found by its name.
         let (named, ranks) = match &demands.worker {
             Some(worker) => (self.0.by_name.get(worker), None),
-            None => (
-                None,
-                self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default()),
-            ),
+            None => (None, self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default())),
         };
-        let named = named
-            .into_iter()
-            .flatten()
-            .filter_map(|id| self.0.sessions.get(id)?.rank(*id));
-        let ranks = ranks
-            .into_iter()
-            .flat_map(move |ranks| ranks.range((is_full, 0, SessionId::default())..));
+        let named = named.into_iter().flatten().filter_map(|id| self.0.sessions.get(id)?.rank(*id));
+        let ranks = ranks.into_iter().flat_map(move |ranks| ranks.range((is_full, 0, SessionId::default())..));
         let ranks = ranks.take_while(move |rank| rank.0 == is_full).copied();
         let ranks = ranks.chain(named.filter(move |rank| rank.0 == is_full));
         let entries = ranks.filter_map(|(.., id)| Some((id, self.0.sessions.get(&id)?)));
@@ -262,10 +244,7 @@ impl Slots<'_> {
 
     /// Whether a worker may take runs with these demands.
     pub(in crate::leader) fn matches_demands(&self, id: SessionId, demands: &WorkerRequirements) -> bool {
-        self.0
-            .sessions
-            .get(&id)
-            .is_some_and(|entry| entry.meets_requirements(demands))
+        self.0.sessions.get(&id).is_some_and(|entry| entry.meets_requirements(demands))
     }
 
     /// Returns the queues of a worker, with the empty name for runs without one.
@@ -280,10 +259,7 @@ impl Slots<'_> {
 
     /// Whether a run has a slot of this worker.
     pub(in crate::leader) fn holds(&self, id: SessionId, run: RunId) -> bool {
-        self.0
-            .sessions
-            .get(&id)
-            .is_some_and(|entry| entry.held.contains_key(&run))
+        self.0.sessions.get(&id).is_some_and(|entry| entry.held.contains_key(&run))
     }
 
     /// Gives a slot to a run whose assignment is planned.
@@ -309,8 +285,7 @@ impl Slots<'_> {
             return;
         }
         let places = (self.0.shares.namespaces.take(namespace), None);
-        self.0
-            .update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _places: places }));
+        self.0.update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _places: places }));
     }
 
     /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.

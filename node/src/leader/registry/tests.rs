@@ -10,9 +10,7 @@ fn run(n: u64) -> RunId {
 
 /// Connects a worker that holds nothing according to the tables.
 fn connect(registry: &WorkerRegistry, index: u64, opened: SessionParams, link: &Arc<Link>) -> bool {
-    registry
-        .attach_link(session(index), opened, link, MemTables::new)
-        .unwrap()
+    registry.attach_link(session(index), opened, link, MemTables::new).unwrap()
 }
 
 /// Plans a run with these demands, and returns the index of its session.
@@ -56,12 +54,7 @@ fn registry() -> WorkerRegistry {
 
 /// Confirms the quorum once a second after `from`. Returns the first expiry, and after how many seconds it is due.
 fn first_expiry(registry: &WorkerRegistry, from: Duration) -> (u64, DueSessionExpiry) {
-    let due = |after| {
-        Some((
-            after,
-            registry.expire_due_leases(from + Duration::from_secs(after)).pop()?,
-        ))
-    };
+    let due = |after| Some((after, registry.expire_due_leases(from + Duration::from_secs(after)).pop()?));
     (0..1000).find_map(due).unwrap()
 }
 
@@ -81,17 +74,11 @@ fn runs_go_to_connected_workers_with_free_slots() {
             && registry.namesakes("a", u128::from(b'a'), &AllowList::ANY).is_empty()
     );
     registry.detach_link(session(1), &a);
-    assert!(
-        registry.namesakes("a", 1, &AllowList::ANY).is_empty(),
-        "it may be the same worker with a new journal"
-    );
+    assert!(registry.namesakes("a", 1, &AllowList::ANY).is_empty(), "it may be the same worker with a new journal");
     registry.detach_link(session(2), &a);
     assert_eq!(registry.capacity().0, 1, "the end of an old connection has no effect");
     registry.drain(session(2), &a);
-    assert!(
-        !registry.session_contact_state(session(2)).unwrap().leaving,
-        "nor has its goodbye"
-    );
+    assert!(!registry.session_contact_state(session(2)).unwrap().leaving, "nor has its goodbye");
     registry.drain(session(2), &b);
     assert_eq!(registry.slots().choose_worker(&no_demands()), None);
 }
@@ -100,9 +87,7 @@ fn runs_go_to_connected_workers_with_free_slots() {
 fn worker_choice_respects_namespace_queue_and_labels() {
     let labels = |text: &str| -> BTreeMap<String, String> {
         let pairs = text.split_whitespace().filter_map(|pair| pair.split_once('='));
-        pairs
-            .map(|(label, value)| (label.to_owned(), value.to_owned()))
-            .collect()
+        pairs.map(|(label, value)| (label.to_owned(), value.to_owned())).collect()
     };
     let (registry, (link, _rx)) = (registry(), Link::new());
     for (index, worker, has, queue, namespaces) in [
@@ -112,17 +97,7 @@ fn worker_choice_respects_namespace_queue_and_labels() {
         (4, "d", "", Some("images"), AllowList::ANY),
     ] {
         let (labels, queues) = (labels(has), queue.into_iter().map(str::to_owned).collect());
-        connect(
-            &registry,
-            index,
-            SessionParams {
-                labels,
-                queues,
-                namespaces,
-                ..session_params(worker, 1)
-            },
-            &link,
-        );
+        connect(&registry, index, SessionParams { labels, queues, namespaces, ..session_params(worker, 1) }, &link);
     }
     // Namespace, queue, required labels, preferred labels, worker to avoid.
     for (row, expected) in [
@@ -146,17 +121,10 @@ fn worker_choice_respects_namespace_queue_and_labels() {
             isolation: None,
             namespace: namespace.to_owned(),
             queue: named(queue),
-            placement: Placement {
-                require: labels(require),
-                prefer: labels(prefer),
-            },
+            placement: Placement { require: labels(require), prefer: labels(prefer) },
             avoid: named(avoid),
         };
-        assert_eq!(
-            registry.slots().choose_worker(&demands),
-            expected.map(session),
-            "{row:?}"
-        );
+        assert_eq!(registry.slots().choose_worker(&demands), expected.map(session), "{row:?}");
     }
 }
 
@@ -176,20 +144,13 @@ fn slot_is_released_only_with_the_matching_attempt_token() {
 fn reservation_is_denied_while_ready_runs_may_need_the_slot() {
     let (registry, (link, _rx)) = (registry(), Link::new());
     connect(&registry, 1, session_params("a", 1), &link);
-    assert!(
-        registry.reserve(&no_demands()).is_none(),
-        "the dispatcher has not seen the slot"
-    );
+    assert!(registry.reserve(&no_demands()).is_none(), "the dispatcher has not seen the slot");
     registry.slots().take_freed();
     registry.slots().set_backlog(true);
     assert!(registry.reserve(&no_demands()).is_none());
     registry.slots().set_backlog(false);
     drop(registry.reserve(&no_demands()).unwrap());
-    assert_eq!(
-        registry.slots().choose_worker(&no_demands()),
-        None,
-        "its attempt may be on the way"
-    );
+    assert_eq!(registry.slots().choose_worker(&no_demands()), None, "its attempt may be on the way");
     registry.slots().end_reservations();
     assert_eq!(registry.slots().take_freed(), [session(1)].into());
 }
@@ -228,12 +189,7 @@ fn time_without_a_quorum_does_not_count_against_leases() {
     let back = registry.clock.since_boot() + outage;
     let (after, first) = first_expiry(&registry, back);
     assert_eq!((after, first.silence.as_secs(), first.is_first), (12, 12, true));
-    let silence = |ms, next_ms| WorkerContactLoss {
-        since: sched_core::Timestamp::EPOCH,
-        ms,
-        next_ms,
-        resume: None,
-    };
+    let silence = |ms, next_ms| WorkerContactLoss { since: sched_core::Timestamp::EPOCH, ms, next_ms, resume: None };
     registry.schedule_next_expiry(session(1), first.bound, silence(12_000, 19_000));
     assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
     let back = back + first.silence + outage;
@@ -255,11 +211,7 @@ fn a_large_fleet_gets_time_to_reconnect() {
     registry.record_heartbeat(session(7), &link, 1);
     registry.confirm_heartbeats(registry.take_heartbeats());
     let (after, expiry) = first_expiry(&registry, back);
-    assert_eq!(
-        (after, expiry.session),
-        (11, session(7)),
-        "it was back, and fell silent"
-    );
+    assert_eq!((after, expiry.session), (11, session(7)), "it was back, and fell silent");
     registry.remove(session(7), "");
     assert_eq!(first_expiry(&registry, back + Duration::from_secs(11)).0, 10);
 }
@@ -283,10 +235,7 @@ fn progress_belongs_to_one_attempt() {
     let (link, _rx) = Link::new();
     connect(&registry, 1, session_params("a", 2), &link);
     let progress = |attempt| registry.progress(run(1), token(attempt), session(1));
-    let said = |message: &str| Progress {
-        message: message.into(),
-        ..Progress::default()
-    };
+    let said = |message: &str| Progress { message: message.into(), ..Progress::default() };
     registry.record_progress(session(1), run(1), token(5), said("not held"));
     registry.slots().hold(session(1), run(1), &no_demands());
     assert_eq!(progress(5), None);

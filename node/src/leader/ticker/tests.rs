@@ -12,10 +12,7 @@ impl TestState {
     }
 
     fn submit_with(&mut self, now: i64, schedule: Schedule, first: i64, policy: Policy, bounds: Bounds) -> TaskId {
-        let spec = TaskSpec {
-            bounds,
-            ..TaskSpec::new(schedule, EncodedAction::default())
-        };
+        let spec = TaskSpec { bounds, ..TaskSpec::new(schedule, EncodedAction::default()) };
         match self.apply(now, submit_command(spec, policy, NextRun::At(at(first)))) {
             Reply::Task { id, .. } => id,
             other => panic!("{other:?}"),
@@ -25,18 +22,13 @@ impl TestState {
     /// Submits a periodic task and creates its run that is due at 1000. The search for the next one gives up until 7000.
     fn submit_with_abandoned_search(&mut self) -> TaskId {
         let task = self.submit(0, every(1000), 1000);
-        let next = NextRun::GaveUp {
-            retry_at: at(7000),
-            searched_until: at(90_000),
-        };
+        let next = NextRun::GaveUp { retry_at: at(7000), searched_until: at(90_000) };
         self.apply(1000, fire_command(vec![fire_item(task, at(1000), next)]));
         task
     }
 
     fn plan(&self, planner: &mut Planner, head: i64, now: i64) -> DueBatch {
-        planner
-            .plan_due_batch(&self.tables, [(0, at(head))].into(), at(now), false, Selection::Front)
-            .unwrap()
+        planner.plan_due_batch(&self.tables, [(0, at(head))].into(), at(now), false, Selection::Front).unwrap()
     }
 }
 
@@ -51,10 +43,7 @@ fn at(ms: i64) -> Timestamp {
 }
 
 fn missed_policy(missed: MissedRunPolicy) -> Policy {
-    Policy {
-        missed,
-        ..Policy::default()
-    }
+    Policy { missed, ..Policy::default() }
 }
 
 fn planner() -> Planner {
@@ -62,10 +51,7 @@ fn planner() -> Planner {
 }
 
 fn every(ms: u64) -> Schedule {
-    Schedule::Every {
-        every_ms: ms,
-        anchor: Timestamp::EPOCH,
-    }
+    Schedule::Every { every_ms: ms, anchor: Timestamp::EPOCH }
 }
 
 /// Fires four rounds of hourly tasks that are due at once, at these times, and returns how many are missed. Each round has a new leader.
@@ -94,12 +80,9 @@ fn missed_in_burst(rounds: [i64; 4]) -> u64 {
 #[test]
 fn occurrences_are_missed_after_an_outage_but_not_during_a_backlog() {
     let round = ITEMS_PER_COMMAND_MAX as u64;
-    for (rounds, missed) in [
-        ([0, 14, 28, 42], 0),
-        ([14, 28, 42, 56], 0),
-        ([0, 14, 29, 30], 2 * round),
-        ([15, 16, 17, 18], 4 * round),
-    ] {
+    for (rounds, missed) in
+        [([0, 14, 28, 42], 0), ([14, 28, 42, 56], 0), ([0, 14, 29, 30], 2 * round), ([15, 16, 17, 18], 4 * round)]
+    {
         assert_eq!(missed_in_burst(rounds), missed, "rounds at {rounds:?} s");
     }
 }
@@ -128,11 +111,7 @@ fn missed_after_burst(now: i64, finish_within_ms: Option<u64>) -> u64 {
 fn a_frequent_task_catches_up_after_a_backlog_within_limits() {
     assert_eq!(missed_after_burst(60_000, None), 0);
     assert_eq!(missed_after_burst(60_000, Some(20_000)), 4, "too late to finish");
-    assert_eq!(
-        missed_after_burst(960_000, None),
-        4,
-        "more than 15 minutes and 15 s late"
-    );
+    assert_eq!(missed_after_burst(960_000, None), 4, "more than 15 minutes and 15 s late");
 }
 
 #[test]
@@ -162,15 +141,9 @@ fn due_tasks_are_fired_and_the_next_due_time_sets_the_timer() {
     );
 
     let round = cluster.plan(&mut planner, 1000, 1000);
-    assert!(
-        round.is_empty() && round.next_due() == Some(at(2000)),
-        "the periodic task is due again"
-    );
+    assert!(round.is_empty() && round.next_due() == Some(at(2000)), "the periodic task is due again");
     let round = cluster.plan(&mut planner, 1000, 2000);
-    assert!(
-        round.first_runs.is_empty(),
-        "its run is still live: the overlap policy skips the next one"
-    );
+    assert!(round.first_runs.is_empty(), "its run is still live: the overlap policy skips the next one");
     assert_eq!(round.fires.len(), 1);
 }
 
@@ -193,11 +166,7 @@ fn due_tasks_beyond_the_batch_limit_go_into_the_next_batch() {
 fn a_pause_ends_at_its_time() {
     let mut cluster = TestState::default();
     let id = cluster.submit(0, every(1000), 1000);
-    let pause = Command::Pause {
-        task: TaskRef::Id(id),
-        until: Some(at(3500)),
-        note: String::new(),
-    };
+    let pause = Command::Pause { task: TaskRef::Id(id), until: Some(at(3500)), note: String::new() };
     cluster.apply(0, pause);
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 0, 3000);
@@ -217,9 +186,7 @@ fn abandoned_next_run_search_continues_later() {
     cluster.submit_with_abandoned_search();
     let mut planner = planner();
     let round = cluster.plan(&mut planner, 1000, 7000);
-    let [Command::SearchedAgain { next, .. }] = round.others.as_slice() else {
-        panic!("{:?}", round.others)
-    };
+    let [Command::SearchedAgain { next, .. }] = round.others.as_slice() else { panic!("{:?}", round.others) };
     assert_eq!(*next, NextRun::At(at(91_000)));
 }
 
@@ -228,9 +195,7 @@ fn nothing_is_fired_during_a_shutdown_or_while_clocks_differ() {
     let mut cluster = TestState::default();
     cluster.submit(0, Schedule::At(at(1)), 1);
     let mut planner = planner();
-    let held = planner
-        .plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true, Selection::Front)
-        .unwrap();
+    let held = planner.plan_due_batch(&cluster.tables, [(0, at(0))].into(), at(10), true, Selection::Front).unwrap();
     assert!(held.shut_down && held.is_empty());
     cluster.apply(5, Command::Shutdown { message: "m".into() });
     let round = cluster.plan(&mut planner, 0, 10);
@@ -261,13 +226,7 @@ fn higher_priority_task_overtakes_a_backlog_of_due_tasks() {
     let wake = TickerWaker::default();
     wake.request_full_scan();
     let round = planner()
-        .plan_due_batch(
-            &cluster.tables,
-            wake.take_due_priorities(at(1500)),
-            at(1500),
-            false,
-            Selection::Front,
-        )
+        .plan_due_batch(&cluster.tables, wake.take_due_priorities(at(1500)), at(1500), false, Selection::Front)
         .unwrap();
     let fired: Vec<TaskId> = round.fires.iter().map(|item| item.task).collect();
     assert_eq!(fired[..3], [urgent, plain, burst[0]]);
@@ -291,25 +250,11 @@ fn turns_reach_each_namespace_behind_a_backlog_and_leave_its_order_alone() {
         submit("shop", 1, 1000);
     }
     let beside = submit("bank", 1, 1500);
-    let below = [
-        ("bank", 0, 1000),
-        ("bank", 0, 1100),
-        ("blog", -1, 900),
-        ("blog", -1, 2001),
-    ];
+    let below = [("bank", 0, 1000), ("bank", 0, 1100), ("blog", -1, 900), ("blog", -1, 2001)];
     let [first, second, of_blog, _not_due] = below.map(|(namespace, priority, due)| submit(namespace, priority, due));
-    let (mut planner, heads) = (
-        planner(),
-        BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0)))),
-    );
+    let (mut planner, heads) = (planner(), BTreeMap::from([-1, 0, 1, 2].map(|priority| (priority, at(0)))));
     for expected in [&[beside][..], &[first, of_blog, second], &[beside]] {
-        let round = planner.plan_due_batch(
-            &cluster.tables,
-            heads.clone(),
-            at(2000),
-            false,
-            Selection::OtherNamespaces,
-        );
+        let round = planner.plan_due_batch(&cluster.tables, heads.clone(), at(2000), false, Selection::OtherNamespaces);
         let round = round.unwrap();
         assert_eq!(Vec::from_iter(round.fires.iter().map(|item| item.task)), expected);
         assert_eq!(round.heads, heads);
@@ -348,11 +293,7 @@ async fn ticker_wakes_soon_for_tasks_that_became_due_during_suspend() {
 
 /// Submits a task with a missing time zone, due at 1000.
 fn submit_with_missing_zone(cluster: &mut TestState, policy: Policy) -> TaskId {
-    let cron = Schedule::Cron {
-        expr: "0 9 * * *".into(),
-        zone: "Mars/Olympus".into(),
-        dst: DstPolicy::Shift,
-    };
+    let cron = Schedule::Cron { expr: "0 9 * * *".into(), zone: "Mars/Olympus".into(), dst: DstPolicy::Shift };
     cluster.submit_with(0, cron, 1000, policy, Bounds::default())
 }
 
@@ -369,11 +310,7 @@ fn missed_policy_applies_when_the_schedule_does_not_compile() {
         let id = submit_with_missing_zone(&mut cluster, missed_policy(missed));
         let round = cluster.plan(&mut planner(), 0, 1000 + late_ms);
         let item = &round.fires[0];
-        assert_eq!(
-            (item.task, !item.runs.is_empty()),
-            (id, runs),
-            "{missed:?}, {late_ms} ms late"
-        );
+        assert_eq!((item.task, !item.runs.is_empty()), (id, runs), "{missed:?}, {late_ms} ms late");
         assert_eq!(item.missed.is_none(), runs);
         assert!(matches!(item.next, NextRun::GaveUp { .. }));
     }
@@ -407,10 +344,7 @@ fn next_run_search_is_retried_even_after_a_shutdown() {
     assert_eq!(round.others.len(), 1);
     cluster.apply(7000, round.others.remove(0));
     let round = cluster.plan(&mut planner, 7000, 7000);
-    assert!(
-        round.is_empty() && round.next_due() == Some(at(91_000)),
-        "found, and not searched again"
-    );
+    assert!(round.is_empty() && round.next_due() == Some(at(91_000)), "found, and not searched again");
     let status = state::read_task_status(&cluster.tables, id).unwrap().unwrap();
     assert_eq!(status.generation, 1, "the task's definition is unchanged");
 }
@@ -425,18 +359,12 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
             String::new(),
             "UTC".into(),
             Vec::new(),
-            vec![Interval {
-                from: at(from),
-                to: at(to),
-            }],
+            vec![Interval { from: at(from), to: at(to) }],
         )),
         generation: None,
     };
     cluster.apply(0, set(900_000, 1_000_000));
-    let bounds = Bounds {
-        calendars: vec!["holidays".into()],
-        ..Bounds::default()
-    };
+    let bounds = Bounds { calendars: vec!["holidays".into()], ..Bounds::default() };
     let id = cluster.submit_with(0, every(1000), 1000, Policy::default(), bounds);
     let mut planner = planner();
     let open = cluster.plan(&mut planner, 0, 1000);
@@ -444,15 +372,7 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     // The calendar changes between the plan and its log entry: the plan is rejected and computed again.
     cluster.apply(1000, set(1000, 3000));
     let refused = cluster.apply(1000, fire_command(open.fires));
-    assert_eq!(
-        refused,
-        Reply::Fired {
-            runs: Vec::new(),
-            refused: 1,
-            missed: 0,
-            closed: 0
-        }
-    );
+    assert_eq!(refused, Reply::Fired { runs: Vec::new(), refused: 1, missed: 0, closed: 0 });
     let closed = cluster.plan(&mut planner, 0, 2500);
     assert!(closed.first_runs.is_empty() && closed.fires[0].runs.is_empty());
     let recorded = cluster.apply(2500, fire_command(closed.fires));
@@ -460,8 +380,5 @@ fn a_changed_calendar_applies_to_run_times_computed_earlier() {
     // The calendar reopens early: the next occurrence runs.
     cluster.apply(2600, set(1000, 2900));
     let round = cluster.plan(&mut planner, 2500, 3000);
-    assert_eq!(
-        (round.fires[0].task, round.fires[0].runs.as_slice()),
-        (id, &[at(3000)][..])
-    );
+    assert_eq!((round.fires[0].task, round.fires[0].runs.as_slice()), (id, &[at(3000)][..]));
 }

@@ -10,83 +10,23 @@ fn rejects() -> Vec<(Rejection, tonic::Code)> {
     let token = AttemptToken { index: 3, position: 4 };
     vec![
         (Rejection::not_found("task 42"), Code::NotFound),
-        (
-            Rejection::NameTaken {
-                name: "n".into(),
-                by: TaskId(7),
-            },
-            Code::AlreadyExists,
-        ),
-        (
-            Rejection::wrong_state("task 1", "FINISHED", "x"),
-            Code::FailedPrecondition,
-        ),
-        (
-            Rejection::Conflict {
-                task: TaskId(1),
-                expected: 1,
-                actual: 2,
-            },
-            Code::Aborted,
-        ),
+        (Rejection::NameTaken { name: "n".into(), by: TaskId(7) }, Code::AlreadyExists),
+        (Rejection::wrong_state("task 1", "FINISHED", "x"), Code::FailedPrecondition),
+        (Rejection::Conflict { task: TaskId(1), expected: 1, actual: 2 }, Code::Aborted),
         (Rejection::invalid("name", "is empty"), Code::InvalidArgument),
-        (
-            Rejection::RequestExpired {
-                expired_at: ACCEPTED_AT,
-                now: ACCEPTED_AT,
-            },
-            Code::FailedPrecondition,
-        ),
+        (Rejection::RequestExpired { expired_at: ACCEPTED_AT, now: ACCEPTED_AT }, Code::FailedPrecondition),
         (Rejection::overloaded("full", 250), Code::ResourceExhausted),
         (Rejection::StaleAttempt { run, token }, Code::Aborted),
         (
-            Rejection::OtherJournal {
-                worker: "w".into(),
-                problem: "has 3 records, and had 9 before".into(),
-            },
+            Rejection::OtherJournal { worker: "w".into(), problem: "has 3 records, and had 9 before".into() },
             Code::FailedPrecondition,
         ),
-        (
-            Rejection::NotYours {
-                run,
-                token,
-                worker: "w".into(),
-            },
-            Code::PermissionDenied,
-        ),
-        (
-            Rejection::NoSession {
-                session: SessionId(token),
-            },
-            Code::FailedPrecondition,
-        ),
-        (
-            Rejection::WrongTerm {
-                proposed: 1,
-                committed: 2,
-            },
-            Code::Unavailable,
-        ),
-        (
-            Rejection::Changed {
-                what: "calendar".into(),
-                expected: 1,
-                actual: 2,
-            },
-            Code::Aborted,
-        ),
-        (
-            Rejection::Unauthenticated {
-                problem: "token 7 was revoked".into(),
-            },
-            Code::Unauthenticated,
-        ),
-        (
-            Rejection::Denied {
-                problem: "Submit needs the role submitter".into(),
-            },
-            Code::PermissionDenied,
-        ),
+        (Rejection::NotYours { run, token, worker: "w".into() }, Code::PermissionDenied),
+        (Rejection::NoSession { session: SessionId(token) }, Code::FailedPrecondition),
+        (Rejection::WrongTerm { proposed: 1, committed: 2 }, Code::Unavailable),
+        (Rejection::Changed { what: "calendar".into(), expected: 1, actual: 2 }, Code::Aborted),
+        (Rejection::Unauthenticated { problem: "token 7 was revoked".into() }, Code::Unauthenticated),
+        (Rejection::Denied { problem: "Submit needs the role submitter".into() }, Code::PermissionDenied),
     ]
 }
 
@@ -121,9 +61,7 @@ fn status_with_missing_or_invalid_details_has_no_failure() {
     let internal = |bytes: &[u8]| {
         let mut status = tonic::Status::internal("x");
         let value = tonic::metadata::MetadataValue::from_bytes(bytes);
-        status
-            .metadata_mut()
-            .insert_bin(crate::metadata::FAILURE_TRAILER_KEY, value);
+        status.metadata_mut().insert_bin(crate::metadata::FAILURE_TRAILER_KEY, value);
         status
     };
     let garbage = internal(&[255; 40]);

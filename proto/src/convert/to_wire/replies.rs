@@ -20,14 +20,7 @@ pub fn submit_reply(reply: &Reply) -> Option<v1::SubmitReply> {
 /// The reply to a command on a task; nothing when the command was another.
 pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
     match reply {
-        Reply::Task {
-            id,
-            name,
-            state,
-            next,
-            dependents,
-            ..
-        } => Some(v1::TaskReply {
+        Reply::Task { id, name, state, next, dependents, .. } => Some(v1::TaskReply {
             id: id.0,
             name: name.clone(),
             state: task_state(*state).into(),
@@ -48,9 +41,7 @@ pub fn config(config: &Config) -> v1::ConfigReply {
         built_in: built_in.value(key),
         set: config.is_set(key),
     };
-    v1::ConfigReply {
-        settings: setting_keys().map(setting).collect(),
-    }
+    v1::ConfigReply { settings: setting_keys().map(setting).collect() }
 }
 
 /// The reply to a change of settings; nothing when the command was another.
@@ -76,10 +67,9 @@ pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
 /// The reply to setting a calendar; nothing when the command was another.
 pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
     match reply {
-        Reply::Calendar { generation } => Some(v1::SetCalendarReply {
-            generation: *generation,
-            ..v1::SetCalendarReply::default()
-        }),
+        Reply::Calendar { generation } => {
+            Some(v1::SetCalendarReply { generation: *generation, ..v1::SetCalendarReply::default() })
+        }
         _ => None,
     }
 }
@@ -87,10 +77,7 @@ pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
 /// The reply to a command on a run; nothing when the command was another.
 pub fn run_reply(reply: &Reply) -> Option<v1::RunReply> {
     match reply {
-        Reply::Run { run, task } => Some(v1::RunReply {
-            run: run.map(run_id),
-            task: task.0,
-        }),
+        Reply::Run { run, task } => Some(v1::RunReply { run: run.map(run_id), task: task.0 }),
         _ => None,
     }
 }

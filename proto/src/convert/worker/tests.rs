@@ -10,20 +10,14 @@ fn jobs() -> Vec<Job> {
             argv: vec!["/bin/sh".into(), "-c".into(), "true".into()],
             ..CommandAction::default()
         }),
-        Action::Sample(SampleAction {
-            payload: vec![1; 256].into(),
-            ..SampleAction::default()
-        }),
+        Action::Sample(SampleAction { payload: vec![1; 256].into(), ..SampleAction::default() }),
     ];
     actions
         .into_iter()
         .enumerate()
         .map(|(i, action)| Job {
             run: RunId::new(TaskId(42), i as u64 + 1),
-            token: AttemptToken {
-                index: 1 << 40,
-                position: 7,
-            },
+            token: AttemptToken { index: 1 << 40, position: 7 },
             namespace: "default".into(),
             task_name: (i == 0).then(|| "nightly".into()),
             scheduled_at: Timestamp::from_millis(-5),
@@ -33,18 +27,11 @@ fn jobs() -> Vec<Job> {
             params: vec![("K".into(), "V".into())],
             inputs: [("extract".to_owned(), Bytes::from("rows"))].into(),
             follows: (i == 0).then(|| RunId::new(TaskId(41), 2)),
-            delivery: if i == 0 {
-                DeliveryGuarantee::AtMostOnce
-            } else {
-                DeliveryGuarantee::AtLeastOnce
-            },
+            delivery: if i == 0 { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce },
             only_follows: i == 0,
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
-            rules: NamespaceRules {
-                users: AllowList::from_names(["www"]),
-                ..NamespaceRules::default()
-            },
+            rules: NamespaceRules { users: AllowList::from_names(["www"]), ..NamespaceRules::default() },
             secrets: [("db".to_owned(), Bytes::from("canary"))].into_iter().collect(),
             try_number: 2,
             trace: (i == 0).then(|| TraceContext::new(b"caller", true)),
@@ -67,10 +54,7 @@ fn job_debug_omits_secret_values_and_unknown_rules_are_refused() {
     assert_eq!(job.secrets.get("db"), Some(&b"canary"[..]));
     assert_eq!(format!("{:?}", job.secrets), "{\"db\"}");
     let mut run = job_to_wire(&job);
-    run.rules = Some(v1::NamespaceRules {
-        http: Some("everything".into()),
-        ..v1::NamespaceRules::default()
-    });
+    run.rules = Some(v1::NamespaceRules { http: Some("everything".into()), ..v1::NamespaceRules::default() });
     assert!(matches!(job_from_wire(run), Err(WireError::Rules(_))));
 }
 
@@ -78,27 +62,14 @@ fn job_debug_omits_secret_values_and_unknown_rules_are_refused() {
 fn results_round_trip_and_long_output_keeps_its_end() {
     let verdicts = [
         Verdict::Success,
-        Verdict::Failure {
-            reason: "exit code 3".into(),
-        },
-        Verdict::Snooze {
-            delay_ms: 9,
-            reason: "busy".into(),
-        },
+        Verdict::Failure { reason: "exit code 3".into() },
+        Verdict::Snooze { delay_ms: 9, reason: "busy".into() },
         Verdict::Cancelled,
-        Verdict::Abandoned {
-            reason: "no contact".into(),
-            stopping: false,
-        },
-        Verdict::Abandoned {
-            reason: "stopping".into(),
-            stopping: true,
-        },
+        Verdict::Abandoned { reason: "no contact".into(), stopping: false },
+        Verdict::Abandoned { reason: "stopping".into(), stopping: true },
         Verdict::Lost { reason: "gone".into() },
         Verdict::Unknown { reason: "gone".into() },
-        Verdict::GiveUp {
-            reason: "no such order".into(),
-        },
+        Verdict::GiveUp { reason: "no such order".into() },
     ];
     for verdict in verdicts {
         let mut result = RunResult {
@@ -108,10 +79,7 @@ fn results_round_trip_and_long_output_keeps_its_end() {
             ended_at: Timestamp::from_millis(2),
             output_tail: b"hello".to_vec(),
             result: b"42".to_vec(),
-            usage: Some(ResourceUsage {
-                cpu_ms: 7,
-                memory_peak_bytes: 4096,
-            }),
+            usage: Some(ResourceUsage { cpu_ms: 7, memory_peak_bytes: 4096 }),
         };
         assert_eq!(result_from_wire(result_to_wire(&result)), Ok(result.clone()));
         result.output_tail = [vec![1], vec![2; OUTPUT_TAIL_BYTES_MAX]].concat();
@@ -126,10 +94,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
     let (journal_high, journal_low) = journal_id_to_wire(journal);
     let run = RunId::new(TaskId(1), 2);
     let token = AttemptToken { index: 3, position: 4 };
-    let position = JournalPosition {
-        length: 12,
-        head: [7; 16],
-    };
+    let position = JournalPosition { length: 12, head: [7; 16] };
     let hello = pb::Hello {
         protocol_version: PROTOCOL_VERSION,
         worker: "w".into(),
@@ -165,10 +130,7 @@ fn hello_becomes_the_command_that_opens_the_session() {
         (|h| h.protocol_version = 1, "protocol_version is 1, expected 3"),
         (|h| h.slots = 0, "slots is 0, expected 1 to 10000"),
         (|h| h.slots = 10_001, "slots is 10001, expected 1 to 10000"),
-        (
-            |h| h.held = vec![h.held[0]; 10_001],
-            "held is 10001, expected at most 10000",
-        ),
+        (|h| h.held = vec![h.held[0]; 10_001], "held is 10001, expected at most 10000"),
         (|h| h.held[0].token = None, "attempt.token is missing"),
     ];
     for (edit, message) in bad {
@@ -189,10 +151,7 @@ fn run_with_missing_or_unknown_field_is_refused_with_field_name() {
             |r| r.action = [&r.action[..], &[15 << 3, 1]].concat().into(),
             "action has a part that this version does not know",
         ),
-        (
-            |r| r.delivery = 77,
-            "delivery has the value 77, which this version does not know",
-        ),
+        (|r| r.delivery = 77, "delivery has the value 77, which this version does not know"),
     ];
     for (edit, message) in bad {
         let mut run = job_to_wire(&jobs()[0]);
@@ -205,10 +164,7 @@ fn run_with_missing_or_unknown_field_is_refused_with_field_name() {
 fn oversized_result_fields_are_truncated() {
     // Two bytes a character: the bound lies in the middle of one.
     let reason = format!("x{}", "é".repeat(4 << 20));
-    for verdict in [
-        Verdict::Failure { reason: reason.clone() },
-        Verdict::Snooze { delay_ms: 1, reason },
-    ] {
+    for verdict in [Verdict::Failure { reason: reason.clone() }, Verdict::Snooze { delay_ms: 1, reason }] {
         let result = RunResult {
             output_tail: vec![7; 1 << 20],
             result: vec![7; 1 << 20],

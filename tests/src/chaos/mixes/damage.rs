@@ -158,16 +158,8 @@ async fn check_data_matches_leader(world: &World, node: usize) -> Result<()> {
     let own = read::replica(&world.cluster.nodes[node], &world.clock).await?;
     let mut own: std::collections::BTreeMap<_, _> = own.tasks.into_iter().map(|task| (task.id, task)).collect();
     for task in other.tasks {
-        let found = own
-            .remove(&task.id)
-            .with_context(|| format!("task {} ({}) is not there", task.id, task.key))?;
-        ensure!(
-            found.key == task.key,
-            "task {} is {} and {}",
-            task.id,
-            task.key,
-            found.key
-        );
+        let found = own.remove(&task.id).with_context(|| format!("task {} ({}) is not there", task.id, task.key))?;
+        ensure!(found.key == task.key, "task {} is {} and {}", task.id, task.key, found.key);
         let runs: std::collections::BTreeMap<_, _> = found.runs.iter().map(|run| (&run.run, run)).collect();
         for run in task.runs.iter().filter(|run| run.state == "FINISHED") {
             let same = runs

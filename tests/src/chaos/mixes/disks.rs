@@ -31,10 +31,7 @@ pub(super) async fn inject_disk_fault(world: &mut World) -> Result<()> {
 async fn inject_low_space(world: &mut World) -> Result<()> {
     let fault = world.begin_fault(FaultKind::DiskFull, "low on n1,n2");
     let free = world.disks[0].free_bytes()? >> 20;
-    let options = Options {
-        deadline: Duration::from_millis(1200),
-        ..Options::default()
-    };
+    let options = Options { deadline: Duration::from_millis(1200), ..Options::default() };
     let client = client(world, options)?;
     let said = eventually("new work is refused", DETECTION_TIMEOUT, async || {
         // Fill the disks on each attempt, because nodes free space by deleting log files.
@@ -84,14 +81,9 @@ async fn inject_full_disk(world: &mut World) -> Result<()> {
     world.disks[node].fill(0)?;
     // Log files are preallocated, and the node first writes to the space left in them.
     write_until_node_exits(world, node).await?;
-    let (status, said) = world
-        .expect_exit_with_message(node, log_from, &["No space left on device", "os error 28"])
-        .await?;
-    let line = said
-        .lines()
-        .find(|line| line.contains("space"))
-        .unwrap_or_default()
-        .to_owned();
+    let (status, said) =
+        world.expect_exit_with_message(node, log_from, &["No space left on device", "os error 28"]).await?;
+    let line = said.lines().find(|line| line.contains("space")).unwrap_or_default().to_owned();
     world.record_evidence(fault, EvidenceKind::WriteRefused, format!("{status}: {line}"));
     world.wait_for_progress().await?;
     world.disks[node].remove_filler()?;
@@ -137,16 +129,11 @@ async fn inject_sync_error(world: &mut World) -> Result<()> {
     let before = world.shims[node].failed_syncs()?;
     let fault = world.begin_fault(FaultKind::SyncError, world.node_names(&[node]));
     world.shims[node].fail_syncs(true)?;
-    let (status, _) = world
-        .expect_exit_with_message(node, log_from, &["Input/output error", "os error 5", "IO error"])
-        .await?;
+    let (status, _) =
+        world.expect_exit_with_message(node, log_from, &["Input/output error", "os error 5", "IO error"]).await?;
     let failed = world.shims[node].failed_syncs()? - before;
     if failed > 0 {
-        world.record_evidence(
-            fault,
-            EvidenceKind::WriteRefused,
-            format!("{failed} syncs failed; {status}"),
-        );
+        world.record_evidence(fault, EvidenceKind::WriteRefused, format!("{failed} syncs failed; {status}"));
     }
     world.shims[node].fail_syncs(false)?;
     world.wait_for_progress().await?;

@@ -35,10 +35,7 @@ pub(super) async fn replace_random_member(world: &mut World) -> Result<()> {
 /// # Errors
 /// The node is not a member.
 pub(super) async fn member_id(world: &World, index: usize) -> Result<u64> {
-    eventually("the number of a member", CHANGE_LIMIT, async || {
-        member_at(world, index, None).await
-    })
-    .await
+    eventually("the number of a member", CHANGE_LIMIT, async || member_at(world, index, None).await).await
 }
 
 /// Starts a node and replaces the member `old_id` with it. Returns the new members.
@@ -48,10 +45,9 @@ pub(super) async fn member_id(world: &World, index: usize) -> Result<u64> {
 pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Result<Value> {
     world.cluster.start(new)?;
     // A wiped node may have the same address as its former self.
-    let new_id = eventually("the newcomer is taken in", CHANGE_LIMIT, async || {
-        member_at(world, new, Some(old_id)).await
-    })
-    .await?;
+    let new_id =
+        eventually("the newcomer is taken in", CHANGE_LIMIT, async || member_at(world, new, Some(old_id)).await)
+            .await?;
     let (leaves, votes) = (old_id.to_string(), new_id.to_string());
     eventually("the newcomer votes", CHANGE_LIMIT, async || {
         let replace = ["cluster", "replace", &leaves, &votes, "--deadline=5s"];
@@ -59,10 +55,7 @@ pub(super) async fn replace(world: &mut World, old_id: u64, new: usize) -> Resul
         let members = world.cluster.client()?.confirmed_status().await?.nodes;
         let role = |id| members.iter().find(|node| node.id == id).map(Node::role);
         ensure!(role(old_id).is_none(), "{members:?}");
-        ensure!(
-            role(new_id).is_some_and(|role| role != NodeRole::Learner),
-            "{members:?}"
-        );
+        ensure!(role(new_id).is_some_and(|role| role != NodeRole::Learner), "{members:?}");
         Ok(nodes)
     })
     .await

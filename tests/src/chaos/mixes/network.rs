@@ -20,40 +20,20 @@ pub(super) async fn partition(world: &mut World) -> Result<()> {
         0..=2 => ("the leader alone", links_between(&[leader], &others), true),
         3 => {
             let minority = [leader, others[0]];
-            (
-                "halves, the leader in the minority",
-                links_between(&minority, &others[1..]),
-                true,
-            )
+            ("halves, the leader in the minority", links_between(&minority, &others[1..]), true)
         }
         4 => {
             let minority = [others[0], others[1]];
             let majority = [&[leader], &others[2..]].concat();
-            (
-                "halves, the leader in the majority",
-                links_between(&minority, &majority),
-                false,
-            )
+            ("halves, the leader in the majority", links_between(&minority, &majority), false)
         }
-        5 => (
-            "one-way, the leader is not heard",
-            others.iter().map(|other| (leader, *other)).collect(),
-            true,
-        ),
-        6 => (
-            "one-way, the leader does not hear",
-            others.iter().map(|other| (*other, leader)).collect(),
-            false,
-        ),
+        5 => ("one-way, the leader is not heard", others.iter().map(|other| (leader, *other)).collect(), true),
+        6 => ("one-way, the leader does not hear", others.iter().map(|other| (*other, leader)).collect(), false),
         7 => ("a ring", links_outside_ring(world.cluster.nodes.len()), false),
         _ => {
             // `others[0]` can reach all nodes.
             let (left, right) = ([leader, others[1]], [others[2], others[3]]);
-            (
-                "two groups with one node in common",
-                links_between(&left, &right),
-                false,
-            )
+            ("two groups with one node in common", links_between(&left, &right), false)
         }
     };
     let long = world.random_below(6) == 0;
@@ -78,11 +58,7 @@ fn links_outside_ring(nodes: usize) -> Vec<Link> {
 /// Injects packet loss, delay or both, sometimes with a killed leader.
 pub(super) async fn inject_loss_and_delay(world: &mut World) -> Result<()> {
     // Start with both, so that neither is left out.
-    let what = if world.fault_count() == 0 {
-        2
-    } else {
-        world.random_below(4)
-    };
+    let what = if world.fault_count() == 0 { 2 } else { world.random_below(4) };
     let (lossy, slow) = (what != 1, what != 0);
     let kill = world.random_below(3) == 0;
     let loss = lossy.then(|| world.begin_fault(FaultKind::Loss, "all nodes"));
@@ -129,9 +105,5 @@ pub(super) async fn inject_loss_and_delay(world: &mut World) -> Result<()> {
 
 async fn wait_for_recovery(world: &mut World) -> Result<()> {
     let start = Instant::now();
-    world
-        .cluster
-        .wait_until_ready()
-        .await
-        .with_context(|| format!("{:?} after the network was whole", start.elapsed()))
+    world.cluster.wait_until_ready().await.with_context(|| format!("{:?} after the network was whole", start.elapsed()))
 }

@@ -41,11 +41,7 @@ pub(super) async fn restart(world: &mut World) -> Result<()> {
         }
         world.kill_daemons(&nodes).await?.0
     };
-    let (from, to) = if world.random_below(4) == 0 {
-        LONG_OUTAGE_MS
-    } else {
-        SHORT_OUTAGE_MS
-    };
+    let (from, to) = if world.random_below(4) == 0 { LONG_OUTAGE_MS } else { SHORT_OUTAGE_MS };
     world.sleep_random(from, to).await;
     world.restart(fault, &nodes).await
 }

@@ -24,32 +24,20 @@ pub(super) async fn inject_power_cut(world: &mut World) -> Result<()> {
     }
     // Cut all disks at once, so that no disk stores data long after another has lost power.
     std::thread::scope(|scope| {
-        let cuts: Vec<_> = world
-            .disks
-            .iter()
-            .map(|disk| scope.spawn(|| disk.cut_power()))
-            .collect();
-        cuts.into_iter()
-            .try_for_each(|cut| cut.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?)
+        let cuts: Vec<_> = world.disks.iter().map(|disk| scope.spawn(|| disk.cut_power())).collect();
+        cuts.into_iter().try_for_each(|cut| cut.join().map_err(|_| anyhow::anyhow!("a thread panicked"))?)
     })?;
     let down = world.disks.iter().filter(|disk| disk.is_down()).count();
     let disk_count = world.disks.len();
     ensure!(down == disk_count, "{down} of {disk_count} file systems are down");
-    world.record_evidence(
-        fault,
-        EvidenceKind::FilesystemDown,
-        format!("{down} file systems answer no more"),
-    );
+    world.record_evidence(fault, EvidenceKind::FilesystemDown, format!("{down} file systems answer no more"));
     for node in nodes {
         world.cluster.nodes[node].signal(rustix::process::Signal::KILL)?;
         world.cluster.wait_for_exit(node, DISK_RELEASE_TIMEOUT).await?;
         world.kill_survivors(node)?;
     }
     for disk in &world.disks {
-        promptly("the file system is free", DISK_RELEASE_TIMEOUT, async || {
-            disk.power_on()
-        })
-        .await?;
+        promptly("the file system is free", DISK_RELEASE_TIMEOUT, async || disk.power_on()).await?;
     }
     let on = Instant::now();
     for node in nodes {
@@ -59,10 +47,7 @@ pub(super) async fn inject_power_cut(world: &mut World) -> Result<()> {
     world.measured.serving_ms.push(u64::try_from(on.elapsed().as_millis())?);
     world.cluster.wait_until_ready().await?;
     world.record_heal(fault);
-    ensure!(
-        world.accepted_count() > before,
-        "nothing was accepted since the last cut"
-    );
+    ensure!(world.accepted_count() > before, "nothing was accepted since the last cut");
     Ok(())
 }
 

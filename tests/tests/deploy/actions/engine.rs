@@ -73,15 +73,8 @@ impl Engine {
         let log = folder.path().join("log");
         let mut sandbox = Sandbox::start(kind.script, &[&root], &log).await?;
         sandbox.wait_until_ready(answers, &log).await?;
-        let engine = Self {
-            _sandbox: sandbox,
-            socket,
-            folder,
-        };
-        engine
-            .import_image()
-            .await
-            .with_context(|| format!("the image for {name}"))?;
+        let engine = Self { _sandbox: sandbox, socket, folder };
+        engine.import_image().await.with_context(|| format!("the image for {name}"))?;
         Ok(Ok(engine))
     }
 
@@ -110,9 +103,7 @@ impl Engine {
         tar.arg("-cf").arg(&archive).arg("-C").arg(&files).arg(".");
         run(tar, COMMAND_LIMIT).await?;
         let request = format!("POST /images/create?fromSrc=-&repo={IMAGE}");
-        send_request(&self.socket, &request, &std::fs::read(&archive)?)
-            .await
-            .map(drop)
+        send_request(&self.socket, &request, &std::fs::read(&archive)?).await.map(drop)
     }
 }
 
@@ -131,10 +122,6 @@ async fn send_request(socket: &Path, request: &str, body: &[u8]) -> Result<Vec<u
     let end = end.ok_or_else(|| Error::from(ErrorKind::UnexpectedEof))?;
     let body = answer.split_off(end + 4);
     let head = String::from_utf8_lossy(&answer).into_owned();
-    ensure!(
-        head.contains(" 200 "),
-        "{request}: {head}{}",
-        String::from_utf8_lossy(&body)
-    );
+    ensure!(head.contains(" 200 "), "{request}: {head}{}", String::from_utf8_lossy(&body));
     Ok(body)
 }

@@ -72,9 +72,7 @@ impl Proxy {
 
     /// Waits until a request is held.
     pub(crate) async fn wait_for_held_request(&self) -> Result<()> {
-        timeout(REQUEST_WAIT_TIMEOUT, self.plan.arrived.notified())
-            .await
-            .context("no request to hold")
+        timeout(REQUEST_WAIT_TIMEOUT, self.plan.arrived.notified()).await.context("no request to hold")
     }
 
     /// Lets the request that is held go on.
@@ -100,10 +98,7 @@ impl Plan {
 /// Passes on one request and its answer. The engine closes the connection then, so that each request has one of its own.
 async fn exchange(mut client: UnixStream, engine: &Path, plan: &Plan) -> io::Result<()> {
     let request = read_request(&mut client).await?;
-    let end = request
-        .iter()
-        .position(|byte| *byte == b'\n')
-        .ok_or(ErrorKind::InvalidData)?;
+    let end = request.iter().position(|byte| *byte == b'\n').ok_or(ErrorKind::InvalidData)?;
     let (line, rest) = request.split_at(end + 1);
     let fault = plan.take_fault(&String::from_utf8_lossy(line));
     let request = [line, b"Connection: close\r\n", rest].concat();

@@ -51,9 +51,7 @@ impl<'a> Compose<'a> {
     pub(crate) async fn schedcli(&self, arguments: &[&str]) -> Result<Value> {
         let endpoints: Vec<_> = self.ports.iter().map(|port| format!("127.0.0.1:{port}")).collect();
         let mut command = self.engine.command(&binaries::path("schedcli")?.display().to_string());
-        command
-            .args(["--endpoint", &endpoints.join(","), "--output", "json"])
-            .args(arguments);
+        command.args(["--endpoint", &endpoints.join(","), "--output", "json"]).args(arguments);
         isolate_environment(&mut command, self.home.path());
         run_json(command, COMMAND_LIMIT).await
     }
@@ -69,32 +67,21 @@ impl<'a> Compose<'a> {
     pub(crate) async fn container(&self, service: &str) -> Result<String> {
         let project = format!("label=com.docker.compose.project={}", self.project);
         let service = format!("label=com.docker.compose.service={service}");
-        let ids = self
-            .docker(&["ps", "--all", "--quiet", "--filter", &project, "--filter", &service])
-            .await?;
-        ids.lines()
-            .next()
-            .map(str::to_owned)
-            .with_context(|| format!("no container for {service}"))
+        let ids = self.docker(&["ps", "--all", "--quiet", "--filter", &project, "--filter", &service]).await?;
+        ids.lines().next().map(str::to_owned).with_context(|| format!("no container for {service}"))
     }
 
     /// Returns the last log lines of every container.
     pub(crate) fn logs(&self) -> String {
         let output = self.command(&["logs", "--no-color", "--tail=40"]).into_std().output();
-        output.map_or_else(
-            |error| error.to_string(),
-            |output| String::from_utf8_lossy(&output.stdout).into_owned(),
-        )
+        output.map_or_else(|error| error.to_string(), |output| String::from_utf8_lossy(&output.stdout).into_owned())
     }
 
     fn command(&self, arguments: &[&str]) -> Command {
         let (program, first) = self.engine.compose();
         let mut command = self.engine.command(program);
         command.args(first).args(["--project-name", &self.project, "--file"]);
-        command
-            .arg(binaries::repository().join("deploy/compose.yaml"))
-            .args(arguments)
-            .env("SCHED_IMAGE", IMAGE);
+        command.arg(binaries::repository().join("deploy/compose.yaml")).args(arguments).env("SCHED_IMAGE", IMAGE);
         for (index, port) in self.ports.iter().enumerate() {
             command.env(format!("SCHED_PORT_{}", index + 1), port.to_string());
         }
@@ -104,10 +91,7 @@ impl<'a> Compose<'a> {
 
 impl Drop for Compose<'_> {
     fn drop(&mut self) {
-        let down = self
-            .command(&["down", "--volumes", "--timeout", "1"])
-            .into_std()
-            .output();
+        let down = self.command(&["down", "--volumes", "--timeout", "1"]).into_std().output();
         if !down.as_ref().is_ok_and(|output| output.status.success()) {
             eprintln!("compose down failed: {down:?}");
         }

@@ -36,9 +36,7 @@ impl Engine {
     /// Returns the running engine, or starts one. The inner error says what the machine lacks.
     pub(crate) async fn find_or_start() -> Result<Result<Self, String>> {
         let Some(compose) = compose_program().await else {
-            return Ok(Err(
-                "docker-compose is missing (scripts/setup.sh prove installs it for root)".into(),
-            ));
+            return Ok(Err("docker-compose is missing (scripts/setup.sh prove installs it for root)".into()));
         };
         if !is_debian_archive_available().await? {
             return Ok(Err("no base image; creating one needs root and debootstrap".into()));
@@ -50,18 +48,13 @@ impl Engine {
         }
         for program in ["docker", "dockerd", "setpriv", "unshare", "nsenter", "ip", "iptables"] {
             if !is_installed(program).await {
-                return Ok(Err(format!(
-                    "no container engine is running, and {program} is missing to start one"
-                )));
+                return Ok(Err(format!("no container engine is running, and {program} is missing to start one")));
             }
         }
         if !rustix::process::getuid().is_root() {
             return Ok(Err("no container engine is running, and only root can start one".into()));
         }
-        Ok(Ok(Self {
-            compose,
-            own: Some(SandboxedEngine::start().await?),
-        }))
+        Ok(Ok(Self { compose, own: Some(SandboxedEngine::start().await?) }))
     }
 
     /// Returns the compose command: a plugin of docker, or a separate program.
@@ -117,11 +110,7 @@ impl SandboxedEngine {
             run(version, COMMAND_LIMIT).await.map(drop)
         });
         sandbox.wait_until_ready(answers, &log).await?;
-        Ok(Self {
-            sandbox,
-            host,
-            _folder: folder,
-        })
+        Ok(Self { sandbox, host, _folder: folder })
     }
 }
 

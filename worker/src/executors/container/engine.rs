@@ -76,10 +76,7 @@ impl ContainerInfo {
         let state = found.state.unwrap_or_default();
         let config = found.config.unwrap_or_default();
         // The time is that of the year 1 before the start.
-        let has_started = state
-            .started_at
-            .as_deref()
-            .is_some_and(|at| !at.is_empty() && !at.starts_with("0001-"));
+        let has_started = state.started_at.as_deref().is_some_and(|at| !at.is_empty() && !at.starts_with("0001-"));
         let ended = || State::Ended {
             code: state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1),
             out_of_memory: state.oom_killed == Some(true),
@@ -108,9 +105,8 @@ pub(super) struct Engine {
 impl Engine {
     /// Returns the engine with this socket.
     pub(super) fn connect(socket: &Path) -> Result<Self, EngineError> {
-        let path = socket
-            .to_str()
-            .ok_or_else(|| EngineError::Refused("the path of its socket is not UTF-8".to_owned()))?;
+        let path =
+            socket.to_str().ok_or_else(|| EngineError::Refused("the path of its socket is not UTF-8".to_owned()))?;
         Ok(Self {
             docker: Docker::connect_with_unix(path, ANSWER_TIMEOUT_S, API_DEFAULT_VERSION)?,
             socket: socket.to_owned(),
@@ -141,9 +137,7 @@ impl Engine {
 
     /// Gets an image from its registry, with the login of this process's user.
     pub(super) async fn pull(&self, image: &str) -> Result<(), EngineError> {
-        let options = CreateImageOptionsBuilder::default()
-            .from_image(&with_default_tag(image))
-            .build();
+        let options = CreateImageOptionsBuilder::default().from_image(&with_default_tag(image)).build();
         let mut progress = pin!(self.docker.create_image(Some(options), None, credentials(image)));
         while let Some(step) = progress.next().await {
             step?;
@@ -153,11 +147,7 @@ impl Engine {
 
     /// Describes a container by its name or id, if it exists.
     pub(super) async fn inspect(&self, container: &str) -> Result<Option<ContainerInfo>, EngineError> {
-        match self
-            .docker
-            .inspect_container(container, None::<InspectContainerOptions>)
-            .await
-        {
+        match self.docker.inspect_container(container, None::<InspectContainerOptions>).await {
             Ok(found) => Ok(Some(ContainerInfo::from_inspect_response(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
             // Podman answers more than a missing container with its errors.
@@ -280,10 +270,7 @@ mod tests {
     fn container_without_start_time_counts_as_created() {
         let at = "2027-01-01T00:00:00Z";
         let never = "0001-01-01T00:00:00Z";
-        let ended = |code| State::Ended {
-            code,
-            out_of_memory: false,
-        };
+        let ended = |code| State::Ended { code, out_of_memory: false };
         for (status, started_at, code, expected) in [
             // Docker, after the start of a program that is missing.
             (Status::CREATED, never, 127, State::Created),
@@ -298,15 +285,8 @@ mod tests {
                 exit_code: Some(code),
                 ..ContainerState::default()
             };
-            let found = ContainerInspectResponse {
-                state: Some(state),
-                ..ContainerInspectResponse::default()
-            };
-            assert_eq!(
-                ContainerInfo::from_inspect_response(found).state,
-                expected,
-                "{status:?} {started_at}"
-            );
+            let found = ContainerInspectResponse { state: Some(state), ..ContainerInspectResponse::default() };
+            assert_eq!(ContainerInfo::from_inspect_response(found).state, expected, "{status:?} {started_at}");
         }
     }
 

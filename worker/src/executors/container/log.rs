@@ -57,11 +57,7 @@ impl ContainerLogCopier {
     }
 
     async fn read(&mut self, docker: &Docker, id: &str, follow: bool, parts: &Sender<Vec<u8>>) {
-        let options = LogsOptionsBuilder::default()
-            .follow(follow)
-            .stdout(true)
-            .stderr(true)
-            .build();
+        let options = LogsOptionsBuilder::default().follow(follow).stdout(true).stderr(true).build();
         let mut seen = [0; OUTPUT_STREAM_COUNT];
         let mut log = pin!(docker.logs(id, Some(options)));
         while let Some(Ok(part)) = log.next().await {

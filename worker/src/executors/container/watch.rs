@@ -33,10 +33,7 @@ impl<'a> ContainerSupervision<'a> {
     ) -> Option<Self> {
         let job = &record.job;
         // The attempt file has later contacts.
-        let lease = Lease {
-            since: record.started.boot,
-            length: job.lease,
-        };
+        let lease = Lease { since: record.started.boot, length: job.lease };
         let spec = ContainerSpec {
             engine: engine.to_owned(),
             container: container.to_owned(),

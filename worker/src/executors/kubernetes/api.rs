@@ -87,8 +87,7 @@ impl Api {
 
     /// Returns a Job.
     pub(super) async fn job(&self, name: &str) -> Result<Value, ApiError> {
-        self.call(Method::GET, format!("{}/{name}", self.jobs_path()), String::new())
-            .await
+        self.call(Method::GET, format!("{}/{name}", self.jobs_path()), String::new()).await
     }
 
     /// Deletes a Job, once its pods are gone.
@@ -104,12 +103,7 @@ impl Api {
         let mut list = self.call(Method::GET, path, String::new()).await?;
         let pods = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
         // Instants in this form are ordered like their texts.
-        let created = |pod: &Value| {
-            pod["metadata"]["creationTimestamp"]
-                .as_str()
-                .unwrap_or_default()
-                .to_owned()
-        };
+        let created = |pod: &Value| pod["metadata"]["creationTimestamp"].as_str().unwrap_or_default().to_owned();
         Ok(pods.into_iter().max_by_key(created))
     }
 
@@ -159,17 +153,12 @@ impl Api {
 
     async fn send(&self, method: Method, path: String, body: String) -> Result<Response<Body>, ApiError> {
         let request = Request::builder().method(method).uri(path);
-        let request = request
-            .header("content-type", "application/json")
-            .body(Body::from(body.into_bytes()));
+        let request = request.header("content-type", "application/json").body(Body::from(body.into_bytes()));
         let request = request.map_err(|e| ApiError::Refused(e.to_string()))?;
         match timeout(ANSWER_TIMEOUT, self.client.send(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(e)) => Err(ApiError::Silent(format_error_chain(&e))),
-            Err(_) => Err(ApiError::Silent(format!(
-                "no answer within {} s",
-                ANSWER_TIMEOUT.as_secs()
-            ))),
+            Err(_) => Err(ApiError::Silent(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()))),
         }
     }
 }

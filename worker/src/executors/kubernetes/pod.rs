@@ -125,9 +125,7 @@ pub(super) fn first_failed_container(pod: &Value) -> Option<FailedContainer<'_>>
     all.find_map(|(kind, container)| {
         let name = container["name"].as_str()?;
         let end = &container_state(pod, name)["terminated"];
-        let code = i32::try_from(end["exitCode"].as_i64()?)
-            .ok()
-            .filter(|code| *code != 0)?;
+        let code = i32::try_from(end["exitCode"].as_i64()?).ok().filter(|code| *code != 0)?;
         let mut reason = format!("exit code {code}");
         if end["reason"].as_str().is_some_and(|reason| reason != "Error") {
             reason = format!("{reason}, {}", format_reason(end));
@@ -144,9 +142,7 @@ pub(super) fn disruption_reason(pod: &Value) -> Option<String> {
     let status = &pod["status"];
     let is_disruption = |condition: &&Value| condition["type"] == "DisruptionTarget" && condition["status"] == "True";
     let found = Some(status).filter(|status| status["reason"].is_string());
-    found
-        .or_else(|| json_array_items(&status["conditions"]).find(is_disruption))
-        .map(format_reason)
+    found.or_else(|| json_array_items(&status["conditions"]).find(is_disruption)).map(format_reason)
 }
 
 #[cfg(test)]
@@ -198,10 +194,7 @@ mod tests {
         let (error, memory) = (&ended(9, "Error"), &ended(137, "OOMKilled"));
         for (states, expected) in [
             ([done, killed, done, done], None),
-            (
-                [error, killed, &Value::Null, &Value::Null],
-                Some("init container i: exit code 9"),
-            ),
+            ([error, killed, &Value::Null, &Value::Null], Some("init container i: exit code 9")),
             ([done, killed, done, error], Some("container a: exit code 9")),
             ([done, killed, memory, error], Some("exit code 137, OOMKilled")),
         ] {

@@ -11,21 +11,11 @@ const LABELS: [&str; 3] = ["sched.cluster", "sched.run", "sched.try"];
 /// How long an ended Job is kept at least and by default, in seconds. If a request to create it arrived later, it would run again.
 const FINISHED_JOB_TTL_S: (u64, u64) = (600, 3600);
 /// Fields of a Job that have no meaning with one pod that is never replaced, or belong to the Job that the template was copied from.
-const REMOVED_FIELDS: [&str; 6] = [
-    "podFailurePolicy",
-    "backoffLimitPerIndex",
-    "maxFailedIndexes",
-    "selector",
-    "manualSelector",
-    "managedBy",
-];
+const REMOVED_FIELDS: [&str; 6] =
+    ["podFailurePolicy", "backoffLimitPerIndex", "maxFailedIndexes", "selector", "manualSelector", "managedBy"];
 /// Labels of the pods of another Job, in a template that was copied from it.
-const CONTROLLER_LABELS: [&str; 4] = [
-    "controller-uid",
-    "job-name",
-    "batch.kubernetes.io/controller-uid",
-    "batch.kubernetes.io/job-name",
-];
+const CONTROLLER_LABELS: [&str; 4] =
+    ["controller-uid", "job-name", "batch.kubernetes.io/controller-uid", "batch.kubernetes.io/job-name"];
 
 /// Returns the name of the Job for a try of a run. Every worker that has the try uses the same one.
 pub(super) fn job_name(cluster: &str, job: &Job) -> String {
@@ -37,19 +27,13 @@ pub(super) fn job_name(cluster: &str, job: &Job) -> String {
 fn labels(cluster: &str, job: &Job) -> [(&'static str, String); 3] {
     let run = format!("{}-{}", job.run.task, job.run.number);
     let [of_cluster, of_run, of_try] = LABELS;
-    [
-        (of_cluster, cluster.to_owned()),
-        (of_run, run),
-        (of_try, job.try_number.to_string()),
-    ]
+    [(of_cluster, cluster.to_owned()), (of_run, run), (of_try, job.try_number.to_string())]
 }
 
 /// Whether a Job is the one for this try.
 pub(super) fn labels_match(cluster: &str, job: &Job, found: &Value) -> bool {
     let known = &found["metadata"]["labels"];
-    labels(cluster, job)
-        .iter()
-        .all(|(name, value)| known[*name] == value.as_str())
+    labels(cluster, job).iter().all(|(name, value)| known[*name] == value.as_str())
 }
 
 /// Returns a part of an object, which is created if it is missing.
@@ -95,10 +79,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     spec.extend(fixed.as_object().cloned().unwrap_or_default());
     if let Some(limit) = limit_s {
         // That of the Job counts from its creation.
-        spec.insert(
-            "activeDeadlineSeconds".to_owned(),
-            json!(limit.saturating_add(SCHEDULING_TIMEOUT.as_secs())),
-        );
+        spec.insert("activeDeadlineSeconds".to_owned(), json!(limit.saturating_add(SCHEDULING_TIMEOUT.as_secs())));
     }
     let pod = ensure_object_at(&mut object, &["spec", "template", "spec"]);
     pod.insert("restartPolicy".to_owned(), json!("Never"));
@@ -106,12 +87,7 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     if let Some(limit) = limit_s {
         pod.insert("activeDeadlineSeconds".to_owned(), json!(limit));
     }
-    for container in pod
-        .get_mut("containers")
-        .and_then(Value::as_array_mut)
-        .into_iter()
-        .flatten()
-    {
+    for container in pod.get_mut("containers").and_then(Value::as_array_mut).into_iter().flatten() {
         add_run_identity_env_vars(container, job);
     }
     let of_pod = ensure_object_at(&mut object, &["spec", "template", "metadata", "labels"]);
@@ -130,10 +106,7 @@ fn add_run_identity_env_vars(container: &mut Value, job: &Job) {
     let is_of_run = |name: &str| !name.starts_with("SCHED_ATTEMPT");
     let mut own = container["env"].as_array().into_iter().flatten();
     let trace = trace_variable(job).filter(|(name, _)| !own.any(|variable| variable["name"] == name.as_str()));
-    let identity = run_identity_env_vars(job)
-        .into_iter()
-        .filter(|(name, _)| is_of_run(name))
-        .chain(trace);
+    let identity = run_identity_env_vars(job).into_iter().filter(|(name, _)| is_of_run(name)).chain(trace);
     // Kubernetes would replace `$(NAME)` in a parameter by another variable, which may hold a secret. It reads `$$` as `$`.
     let variables = identity.map(|(name, value)| json!({ "name": name, "value": value.replace('$', "$$") }));
     match container["env"].as_array_mut() {
@@ -171,36 +144,20 @@ mod tests {
                 },
             },
         });
-        let limited = Job {
-            time_limit: Some(Duration::from_secs(90)),
-            try_number: 2,
-            ..attempt(3, command(&["x"]))
-        };
+        let limited = Job { time_limit: Some(Duration::from_secs(90)), try_number: 2, ..attempt(3, command(&["x"])) };
         let found = build_job("0123456789abcdef", &limited, &template);
         assert_eq!(found["metadata"]["name"], "sched-01234567-7-3-2");
         assert!(found["metadata"]["uid"].is_null() && labels_match("0123456789abcdef", &limited, &found));
         let spec = &found["spec"];
         let part = |name: &str| spec[name].clone();
         assert_eq!((part("backoffLimit"), part("suspend")), (json!(0), json!(false)));
-        assert_eq!(
-            (part("podReplacementPolicy"), part("selector")),
-            (json!("Failed"), Value::Null)
-        );
-        assert_eq!(
-            (part("ttlSecondsAfterFinished"), part("future")),
-            (json!(600), json!({ "a": 1 }))
-        );
+        assert_eq!((part("podReplacementPolicy"), part("selector")), (json!("Failed"), Value::Null));
+        assert_eq!((part("ttlSecondsAfterFinished"), part("future")), (json!(600), json!({ "a": 1 })));
         assert_eq!(part("activeDeadlineSeconds"), json!(90 + 3600));
         let pod = &spec["template"]["spec"];
-        assert_eq!(
-            (&pod["restartPolicy"], &pod["activeDeadlineSeconds"]),
-            (&json!("Never"), &json!(90))
-        );
+        assert_eq!((&pod["restartPolicy"], &pod["activeDeadlineSeconds"]), (&json!("Never"), &json!(90)));
         let labels = &spec["template"]["metadata"]["labels"];
-        assert_eq!(
-            (&labels["app"], &labels["sched.run"]),
-            (&json!("backup"), &json!("7-3"))
-        );
+        assert_eq!((&labels["app"], &labels["sched.run"]), (&json!("backup"), &json!("7-3")));
         assert!(labels["controller-uid"].is_null());
         let env = |container: usize| pod["containers"][container]["env"].to_string();
         assert!(env(0).contains("SCHED_RUN") && env(0).contains("\"A\"") && env(1).contains("SCHED_TASK"));

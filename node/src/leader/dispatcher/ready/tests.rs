@@ -62,16 +62,8 @@ impl Leader {
             bound: WORKER.0,
             dedicated: false,
         };
-        registry
-            .attach_link(WORKER, opened, &Link::new().0, MemTables::new)
-            .unwrap();
-        Self {
-            tables: MemTables::new(),
-            registry,
-            list: ReadyList::default(),
-            index: 1,
-            reads: Cell::new(0),
-        }
+        registry.attach_link(WORKER, opened, &Link::new().0, MemTables::new).unwrap();
+        Self { tables: MemTables::new(), registry, list: ReadyList::default(), index: 1, reads: Cell::new(0) }
     }
 
     fn submit_with(&mut self, queue: &str, policy: Policy) {
@@ -81,10 +73,7 @@ impl Leader {
     /// Submits a task for now. Ids count from 1.
     fn submit_in(&mut self, namespace: &str, queue: &str, policy: Policy) {
         let now = Timestamp::from_millis(self.index as i64);
-        let action = EncodedAction {
-            queue: Some(queue.to_owned()),
-            ..EncodedAction::default()
-        };
+        let action = EncodedAction { queue: Some(queue.to_owned()), ..EncodedAction::default() };
         let mut spec = TaskSpec::new(Schedule::Now, action);
         spec.namespace = namespace.to_owned();
         self.apply(submit_command(spec, policy, NextRun::At(now)));
@@ -92,11 +81,8 @@ impl Leader {
 
     fn apply(&mut self, command: Command) {
         let now = Timestamp::from_millis(self.index as i64);
-        let outcome = self
-            .tables
-            .apply(self.index, now, vec![CommandWithOrigin::from_leader(command)])
-            .unwrap()
-            .remove(0);
+        let outcome =
+            self.tables.apply(self.index, now, vec![CommandWithOrigin::from_leader(command)]).unwrap().remove(0);
         self.index += 1;
         for effect in outcome.effects {
             if let LeaderHint::RunReady(place) = effect {
@@ -116,11 +102,7 @@ impl Leader {
         let (mut slots, mut planned) = (self.registry.slots(), Vec::new());
         loop {
             self.list.mark_parts_for_freed_slots(&mut slots);
-            planned.extend(
-                self.list
-                    .plan_assignments(&CountingView(&self.tables, &self.reads), &mut slots)
-                    .unwrap(),
-            );
+            planned.extend(self.list.plan_assignments(&CountingView(&self.tables, &self.reads), &mut slots).unwrap());
             if !self.list.needs_another_batch() {
                 return planned;
             }
@@ -194,13 +176,7 @@ fn prefetched_runs_do_not_starve_one_that_needs_a_slot() {
     let prefetched: Vec<bool> = leader.plan().iter().map(|planned| planned.item.prefetch).collect();
     assert_eq!(prefetched, [false, true]);
     let delivery = Some(DeliveryGuarantee::AtMostOnce);
-    leader.submit_with(
-        "b",
-        Policy {
-            delivery,
-            ..Policy::default()
-        },
-    );
+    leader.submit_with("b", Policy { delivery, ..Policy::default() });
     for _ in 0..2 {
         leader.submit("a", 0);
         assert_eq!(leader.plan_task_ids(), [0; 0]);
@@ -220,10 +196,7 @@ fn a_run_that_moves_while_it_is_being_assigned_is_planned_again() {
     spec.action.queue = Some("b".to_owned());
     leader.apply(Command::Update {
         task: TaskRef::Id(TaskId(1)),
-        generation: state::read_task_status(&leader.tables, TaskId(1))
-            .unwrap()
-            .unwrap()
-            .generation,
+        generation: state::read_task_status(&leader.tables, TaskId(1)).unwrap().unwrap().generation,
         spec: Box::new(spec),
         policy: Box::default(),
         next: None,
@@ -263,10 +236,7 @@ fn namespaces_with_equally_many_slots_take_turns() {
 #[test]
 fn inherited_limit_holds_for_each_namespace_and_frees_its_runs_one_by_one() {
     let mut leader = Leader::new(9);
-    let rules = NamespaceRules {
-        running_max: Some(1),
-        ..NamespaceRules::default()
-    };
+    let rules = NamespaceRules { running_max: Some(1), ..NamespaceRules::default() };
     leader.apply(Command::Access(Box::new(AccessChange::SetNamespace {
         namespace: "default".into(),
         rules: Box::new(rules),
