@@ -19,6 +19,7 @@ use crate::outcomes::OutcomeRecord;
 use crate::problem::{Problem, ProblemKind};
 use crate::queue::QueueCounts;
 use crate::rate::StartLog;
+use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, Session};
 use crate::tables::{
@@ -220,25 +221,10 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
         ("ended tasks", meta.ended_tasks, ended),
         ("tasks", meta.tasks, state.statuses.len() as u64),
         ("waiting", meta.waiting, waiting),
-        ("ready", meta.ready, runs(|s| matches!(s, RunState::Ready))),
-        (
-            "delayed",
-            meta.delayed,
-            runs(|s| {
-                matches!(
-                    s,
-                    RunState::Delayed { .. }
-                        | RunState::Deferred
-                        | RunState::Blocked
-                        | RunState::Paused
-                        | RunState::Successor
-                        | RunState::Absent { .. }
-                        | RunState::Needing { .. }
-                )
-            }),
-        ),
+        ("ready", meta.ready, runs(|s| s.is_ready())),
+        ("delayed", meta.delayed, runs(|s| s.is_pending() && !s.is_ready())),
         ("running", meta.running, runs(|s| s.current_attempt_and_session().is_some())),
-        ("lost", meta.lost, runs(|s| matches!(s, RunState::Lost { .. }))),
+        ("lost", meta.lost, runs(|s| s.is_lost())),
         ("finished", meta.finished, runs(|s| matches!(s, RunState::Finished))),
         ("failed", meta.failed, runs(|s| matches!(s, RunState::Failed | RunState::Terminated))),
         ("sessions", meta.sessions, state.sessions.len() as u64),
@@ -281,7 +267,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
         let expected = match run.state {
             state if state.is_terminal() || run.child.is_some() => None,
-            RunState::Deferred => Some(true),
+            RunState::Pending(Deferred) => Some(true),
             RunState::Lost { .. } => None,
             _ => Some(false),
         };
@@ -298,7 +284,7 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
 fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
     let mut lost: BTreeMap<TaskId, Vec<u64>> = BTreeMap::new();
     for (id, run) in &state.runs {
-        if matches!(run.state, RunState::Lost { .. }) && run.child.is_none() {
+        if run.state.is_lost() && run.child.is_none() {
             lost.entry(id.task).or_default().push(id.number);
         }
     }
@@ -363,16 +349,17 @@ fn parents_count_their_children(state: &State, findings: &mut Vec<String>) {
 /// A child is deferred only behind another child of its task and worker. It is ready or blocked only while its worker has an open session.
 fn children_wait_only_for_a_reason(state: &State, findings: &mut Vec<String>) {
     let children = || state.runs.values().filter_map(|run| Some((run, run.required_worker()?)));
-    let is_ahead =
-        |run: &Run| !run.state.is_terminal() && !matches!(run.state, RunState::Deferred | RunState::Lost { .. });
+    let is_ahead = |run: &Run| {
+        !run.state.is_terminal() && !matches!(run.state, RunState::Pending(Deferred) | RunState::Lost { .. })
+    };
     let ahead: BTreeSet<_> =
         children().filter(|(run, _)| is_ahead(run)).map(|(run, worker)| (run.id.task, worker)).collect();
     let open = state.sessions.values().filter(|session| !session.closing);
     let present: BTreeSet<&str> = open.map(|session| session.worker.as_str()).collect();
     for (run, worker) in children() {
         let has_reason = match run.state {
-            RunState::Deferred => ahead.contains(&(run.id.task, worker)),
-            RunState::Ready | RunState::Blocked => present.contains(worker),
+            RunState::Pending(Deferred) => ahead.contains(&(run.id.task, worker)),
+            RunState::Pending(Ready | Blocked) => present.contains(worker),
             _ => true,
         };
         if !has_reason {
@@ -413,9 +400,9 @@ fn deferred_runs_wait_for_a_live_run(state: &State, findings: &mut Vec<String>) 
 /// A due run is paused exactly while its task is.
 fn due_runs_of_paused_tasks_are_paused(state: &State, findings: &mut Vec<String>) {
     for (id, run) in &state.runs {
-        let is_due = matches!(run.state, RunState::Ready | RunState::Blocked | RunState::Paused);
+        let is_due = matches!(run.state, RunState::Pending(Ready | Blocked | Paused));
         let is_paused = state.statuses.get(&id.task).is_some_and(|task| task.pause.is_some());
-        if is_due && is_paused != (run.state == RunState::Paused) {
+        if is_due && is_paused != (run.state == RunState::Pending(Paused)) {
             findings.push(format!("run {id} is {:?}, but the pause of its task is {is_paused}", run.state));
         }
     }
@@ -515,13 +502,13 @@ fn group_counters_match_runs(state: &State, findings: &mut Vec<String>) {
     for run in state.runs.values() {
         let Some(group) = &run.policy.group else { continue };
         let key = Key::Group(&run.namespace, &group.name).encode();
-        if run.state == RunState::Blocked && run.rate_timer.is_some() {
+        if run.state == RunState::Pending(Blocked) && run.rate_timer.is_some() {
             timed.insert(key.clone());
         }
         let room = expected.entry(key).or_default();
         room.reserved += u64::from(run.reserves_start());
         room.taken += u64::from(run.uses_capacity());
-        room.blocked += u64::from(run.state == RunState::Blocked);
+        room.blocked += u64::from(run.state == RunState::Pending(Blocked));
     }
     expected.retain(|_, room| *room != GroupCapacity::default());
     if expected != state.groups {
@@ -566,8 +553,8 @@ fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<Stri
     let successors: BTreeSet<_> = state.unique_tasks.values().filter_map(|tasks| tasks.get(1)).collect();
     for (id, run) in &state.runs {
         let fits = match successors.contains(&id.task) {
-            true => !run.has_started() && !matches!(run.state, RunState::Ready | RunState::Blocked),
-            false => run.state != RunState::Successor,
+            true => !run.has_started() && !matches!(run.state, RunState::Pending(Ready | Blocked)),
+            false => run.state != RunState::Pending(Successor),
         };
         if !fits {
             findings.push(format!("run {id} is {:?}, and the successors are {successors:?}", run.state));
@@ -610,8 +597,8 @@ fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String
     for (id, run) in &state.runs {
         expected.extend(need_keys(run).iter().map(Key::encode));
         let fits = match run.state {
-            RunState::Needing { .. } => run.has_unmet_needs(),
-            RunState::Deferred | RunState::Delayed { .. } | RunState::Failed | RunState::Terminated => true,
+            RunState::Pending(Needing { .. }) => run.has_unmet_needs(),
+            RunState::Pending(Deferred | Delayed { .. }) | RunState::Failed | RunState::Terminated => true,
             _ => !run.has_unmet_needs(),
         };
         if !fits || run.has_unmet_needs() && run.attempts_count > 0 {

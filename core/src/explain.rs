@@ -9,6 +9,7 @@ use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, SessionId, TaskId};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::rate::StartLog;
+use crate::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::{AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
@@ -365,32 +366,38 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     };
     let reason = because(&run.reason);
     match run.state {
-        RunState::Ready if run.is_parent() => lines.push("It is about to get a child on each worker.".to_owned()),
+        RunState::Pending(Ready) if run.is_parent() => {
+            lines.push("It is about to get a child on each worker.".to_owned())
+        }
         RunState::Expanded => explain_children(view, &run, &mut lines)?,
         RunState::Finished | RunState::Failed | RunState::Terminated if run.children.is_some() => {
             lines.push(format!("Reason: {}.", run.reason));
             explain_children(view, &run, &mut lines)?;
         }
-        RunState::Absent { until } => {
+        RunState::Pending(Absent { until }) => {
             let why = find_worker_absence(view, &run)?.map(|absence| absence.reason);
             lines.push(format!("It waits for its worker until {until}{}.", because(&why.unwrap_or_default())));
         }
-        RunState::Ready => lines.push(format!("It waits for a worker{}{reason}.", explain_ready_run(view, &run)?)),
-        RunState::Blocked => lines.push(explain_blocked_run(view, &run)?),
-        RunState::Delayed { until } => {
+        RunState::Pending(Ready) => {
+            lines.push(format!("It waits for a worker{}{reason}.", explain_ready_run(view, &run)?))
+        }
+        RunState::Pending(Blocked) => lines.push(explain_blocked_run(view, &run)?),
+        RunState::Pending(Delayed { until }) => {
             lines.push(format!("It waits until {until}{reason}."));
             explain_failure(&run, &mut lines);
         }
-        RunState::Paused => {
+        RunState::Pending(Paused) => {
             lines.push(format!("It waits until its task is resumed{reason}."));
             explain_failure(&run, &mut lines);
         }
-        RunState::Deferred if run.origin.yields() => {
+        RunState::Pending(Deferred) if run.origin.yields() => {
             lines.push("It waits for its turn in the backfill. Regular runs go first.".to_owned());
         }
-        RunState::Deferred => lines.push("It waits for another run of its task.".to_owned()),
-        RunState::Successor => lines.push("It waits for the end of an earlier task with the same name.".to_owned()),
-        RunState::Needing { .. } => {}
+        RunState::Pending(Deferred) => lines.push("It waits for another run of its task.".to_owned()),
+        RunState::Pending(Successor) => {
+            lines.push("It waits for the end of an earlier task with the same name.".to_owned())
+        }
+        RunState::Pending(Needing { .. }) => {}
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => {
             if let Some(attempt) = run.attempts.last() {
                 let (worker, at, number) = (&attempt.worker, attempt.assigned_at, run.attempts_count);
@@ -460,7 +467,7 @@ fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> 
             break;
         }
         let reason = match (child.state, find_worker_absence(view, &child)?) {
-            (RunState::Absent { .. }, Some(absence)) => absence.reason,
+            (RunState::Pending(Absent { .. }), Some(absence)) => absence.reason,
             _ => child.reason.clone(),
         };
         let (worker, state) = (child.required_worker().unwrap_or_default(), child.state.as_str());

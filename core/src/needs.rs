@@ -4,7 +4,7 @@
 //! ([`plan_release`]). `apply` stores them, and releases the run once the needed runs have finished.
 //!
 //! Needs are independent of the overlap queue: a deferred run is paired and released like any other, and keeps its place. A run is
-//! [`RunState::Needing`] only once its needs are the next obstacle. Tasks name each other, so a task that is enqueued again under its
+//! [`RunState::Pending(Needing)`] only once its needs are the next obstacle. Tasks name each other, so a task that is enqueued again under its
 //! name is needed again.
 
 use crate::codec::Kind;
@@ -13,6 +13,7 @@ use crate::error::StorageFault;
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
 use crate::outcomes::outcome_at;
+use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
 use crate::tables::{Key, View, decode_ended_run_key, decode_run, decode_trailing_task_id, read_record};
@@ -280,7 +281,7 @@ pub(crate) fn explain_wait(view: &impl View, run: &Run, lines: &mut Vec<String>)
     };
     let states = read_need_states(view, run, &status)?;
     lines.extend(states.iter().map(|state| format!("It needs {}.", state.describe())));
-    if let RunState::Needing { until } = run.state {
+    if let RunState::Pending(Needing { until }) = run.state {
         let until = match status.next {
             NextRun::At(next) if run.waits_until_next_occurrence() && status.pause.is_none() => until.min(next),
             _ => until,

@@ -3,6 +3,7 @@
 use crate::hash::identity_hash;
 use crate::ids::TaskId;
 use crate::limits::{RESULT_BYTES_MAX, SUSPECT_LOSSES_MIN, WORKER_LOSSES_MAX};
+use crate::run::WaitReason::Delayed;
 use crate::run::{Run, RunState};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 use crate::tables::Key;
@@ -102,7 +103,7 @@ impl Run {
             RunState::Finished | RunState::Failed | RunState::Terminated => return None,
             RunState::Expanded | RunState::Lost { .. } => return None,
             RunState::Assigned { .. } | RunState::Running { .. } => QueueColumn::Running,
-            RunState::Delayed { .. } => QueueColumn::Scheduled,
+            RunState::Pending(Delayed { .. }) => QueueColumn::Scheduled,
             _ => QueueColumn::Waiting,
         };
         Some((Key::Queue(&self.namespace, queue), column))

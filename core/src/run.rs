@@ -1,13 +1,18 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
 
+mod state;
+
+pub use state::{RunState, WaitReason};
+
 use crate::children::{Child, Children};
 use crate::hash::identity_hash;
-use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, SessionId, TaskId};
+use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, TaskId};
 use crate::limits;
 use crate::rate::Rate;
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
+use WaitReason::{Blocked, Delayed, Ready};
 use serde::{Deserialize, Serialize};
 
 /// Class of the ready list for parents. They wait for their children to be created, not for a worker.
@@ -44,103 +49,6 @@ impl RunOrigin {
     /// Whether a backfill created the run, or began the chain that it belongs to.
     pub fn is_backfill(&self) -> bool {
         matches!(self, RunOrigin::Backfill(_) | RunOrigin::After { is_backfill: true, .. })
-    }
-}
-
-/// State of a run.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum RunState {
-    /// Due and free to start.
-    Ready,
-    /// Waits until a given time, after a failure or because the executor snoozed it.
-    Delayed {
-        /// Earliest start.
-        until: Timestamp,
-    },
-    /// Deferred: waits for an earlier run of the same task.
-    Deferred,
-    /// Assigned to a session, but not yet granted to start ([`crate::lease::needs_grant`]).
-    Assigned {
-        /// Attempt.
-        token: AttemptToken,
-        /// Session of the worker.
-        session: SessionId,
-    },
-    /// Started, as far as the cluster knows.
-    Running {
-        /// Attempt.
-        token: AttemptToken,
-        /// Session of the worker.
-        session: SessionId,
-    },
-    /// Outcome unknown: the worker was lost after it started an at-most-once attempt.
-    Lost {
-        /// Attempt.
-        token: AttemptToken,
-    },
-    /// Succeeded.
-    Finished,
-    /// Failed, with no tries left.
-    Failed,
-    /// Cancelled.
-    Terminated,
-    /// Due, but waits for the capacity or the rate of its group.
-    Blocked,
-    /// Due, but its task is paused.
-    Paused,
-    /// A parent whose children have not all ended.
-    Expanded,
-    /// A child that is due, but whose worker cannot take it. It uses no group capacity.
-    Absent {
-        /// End of the wait.
-        until: Timestamp,
-    },
-    /// Due, but waits for the runs that it needs ([`crate::needs`]). It uses no group capacity.
-    Needing {
-        /// End of the wait.
-        until: Timestamp,
-    },
-    /// Due, but an earlier unique task with the same name has not ended.
-    Successor,
-}
-
-impl RunState {
-    /// Returns the state's name in API, command line and docs.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            RunState::Ready
-            | RunState::Delayed { .. }
-            | RunState::Deferred
-            | RunState::Blocked
-            | RunState::Paused
-            | RunState::Successor
-            | RunState::Needing { .. }
-            | RunState::Absent { .. } => "PENDING",
-            RunState::Assigned { .. } => "ASSIGNED",
-            RunState::Running { .. } | RunState::Expanded => "RUNNING",
-            RunState::Lost { .. } => "LOST",
-            RunState::Finished => "FINISHED",
-            RunState::Failed => "FAILED",
-            RunState::Terminated => "TERMINATED",
-        }
-    }
-
-    /// Whether the run uses group capacity: it has started or may start at any moment.
-    pub fn uses_capacity(self) -> bool {
-        matches!(self, RunState::Ready | RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded)
-    }
-
-    /// Whether the run has ended. Only a retry by an operator revives it.
-    pub fn is_terminal(self) -> bool {
-        matches!(self, RunState::Finished | RunState::Failed | RunState::Terminated)
-    }
-
-    /// Returns the current attempt and the session that holds it.
-    pub fn current_attempt_and_session(self) -> Option<(AttemptToken, SessionId)> {
-        match self {
-            RunState::Assigned { token, session } | RunState::Running { token, session } => Some((token, session)),
-            _ => None,
-        }
     }
 }
 
@@ -428,7 +336,7 @@ impl Run {
             namespace: status.namespace.clone(),
             params: Vec::new(),
             inputs: Vec::new(),
-            state: RunState::Ready,
+            state: RunState::Pending(Ready),
             stopping: None,
             has_left_group: false,
             tries: 0,
@@ -498,7 +406,7 @@ impl Run {
 
     /// Whether the run has reserved one of the starts that its rate allows.
     pub fn reserves_start(&self) -> bool {
-        self.state == RunState::Ready && self.policy.rate.is_some()
+        self.state.is_ready() && self.policy.rate.is_some()
     }
 
     /// Whether the run leaves its group while no worker has its labels or its queue. One with a rate stays: the first worker would
@@ -537,8 +445,8 @@ impl Run {
     /// of a rate may be such a delay.
     pub fn is_delayed_before_clock_reset(&self, now: Timestamp) -> bool {
         let last = self.attempts.last();
-        matches!(self.state, RunState::Delayed { .. }) && last.is_some_and(|attempt| attempt.assigned_at > now)
-            || self.state == RunState::Blocked && self.rate_timer.is_some()
+        matches!(self.state, RunState::Pending(Delayed { .. })) && last.is_some_and(|attempt| attempt.assigned_at > now)
+            || self.state == RunState::Pending(Blocked) && self.rate_timer.is_some()
     }
 
     /// Whether the run may wait at a worker that has no free slot.

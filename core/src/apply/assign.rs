@@ -10,6 +10,7 @@ use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
 use crate::queue::Isolation;
 use crate::run::RunState;
+use crate::run::WaitReason::Blocked;
 use crate::session::{JournalPosition, Session};
 use crate::tables::{Key, View};
 use crate::task::DeliveryGuarantee;
@@ -76,7 +77,7 @@ fn assign_one<V: View>(
     item: AssignItem,
     session: &Session,
 ) -> Result<Option<AttemptToken>, HandlerError> {
-    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state == RunState::Ready && !run.is_parent()) else {
+    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state.is_ready() && !run.is_parent()) else {
         return Ok(None);
     };
     if !WorkerRequirements::from_run(&old).allows_session(session) {
@@ -99,8 +100,10 @@ fn assign_one<V: View>(
     }
     let mut new = old.clone();
     new.has_left_group = false;
-    if old.has_left_group && ctx.state_for_due_run(&status, &old)? == RunState::Blocked || ctx.exceeds_rate(&old, 0)? {
-        new.state = RunState::Blocked;
+    if old.has_left_group && ctx.state_for_due_run(&status, &old)? == RunState::Pending(Blocked)
+        || ctx.exceeds_rate(&old, 0)?
+    {
+        new.state = RunState::Pending(Blocked);
         ctx.set_run(item.run, Some(&old), Some(&new))?;
         return Ok(None);
     }

@@ -1,7 +1,7 @@
 //! `Expand`, and the life cycle of child runs ([`crate::children`]).
 //!
 //! One command creates all children of a parent, so a change of leader cannot leave some of them out. The parent ends in the same step as
-//! its last child. A child whose worker cannot take it is [`RunState::Absent`]; each change of a worker updates its waiting children.
+//! its last child. A child whose worker cannot take it is [`Absent`]; each change of a worker updates its waiting children.
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use super::retry::begin_new_round;
@@ -12,6 +12,7 @@ use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
+use crate::run::WaitReason::{Absent, Blocked, Deferred, Ready};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, decode_run};
 use crate::task::{ConcurrencyGroup, OverlapPolicy, TaskStatus};
@@ -31,7 +32,7 @@ pub(super) fn expand<V: View>(
     ctx.reject_if_shut_down()?;
     ctx.require_entry_capacity()?;
     let old = ctx.run(id)?;
-    if old.state != RunState::Ready || !old.is_parent() {
+    if !old.state.is_ready() || !old.is_parent() {
         return Err(wrong_run_state(&old, "only a ready run for each worker gets children").into());
     }
     let old_status = ctx.status(id.task)?;
@@ -137,11 +138,11 @@ impl<V: View> ApplyContext<'_, V> {
             else {
                 continue;
             };
-            if matches!(other.state, RunState::Absent { .. }) {
+            if matches!(other.state, RunState::Pending(Absent { .. })) {
                 self.end_wait_for_worker(status, &other)?;
             } else if overlap == OverlapPolicy::Replace {
                 self.stop_run(status, &other, RunState::Terminated, "replaced by a later run")?;
-            } else if overlap != OverlapPolicy::Allow && other.state != RunState::Deferred {
+            } else if overlap != OverlapPolicy::Allow && other.state != RunState::Pending(Deferred) {
                 obstacle.get_or_insert(id);
             }
         }
@@ -163,7 +164,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Returns the state of a child that begins to wait for its worker: a new one, or one that was LOST or had ended.
     pub(super) fn state_for_new_child(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if status.policy.overlap != OverlapPolicy::Allow && !self.children_on_same_worker(run)?.is_empty() {
-            return Ok(RunState::Deferred);
+            return Ok(RunState::Pending(Deferred));
         }
         self.state_for_due_run(status, run)
     }
@@ -214,7 +215,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn requeue_waiting_children(&mut self, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
         for id in self.unfinished_children_of_task(task)? {
             let old = self.listed_run(id)?;
-            if old.state.current_attempt_and_session().is_some() || matches!(old.state, RunState::Lost { .. }) {
+            if !old.state.is_pending() {
                 continue;
             }
             let mut new = old.clone();
@@ -229,9 +230,11 @@ impl<V: View> ApplyContext<'_, V> {
     /// Returns the state of a child after a change in whether its worker can take it.
     fn state_for_worker_presence(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         Ok(match (run.state, self.end_of_wait_for_worker(status, run)?) {
-            (RunState::Ready | RunState::Blocked, Some(until)) => RunState::Absent { until },
-            (RunState::Absent { until: earlier }, Some(until)) if until < earlier => RunState::Absent { until },
-            (RunState::Absent { .. }, None) => self.state_for_due_run(status, run)?,
+            (RunState::Pending(Ready | Blocked), Some(until)) => RunState::Pending(Absent { until }),
+            (RunState::Pending(Absent { until: earlier }), Some(until)) if until < earlier => {
+                RunState::Pending(Absent { until })
+            }
+            (RunState::Pending(Absent { .. }), None) => self.state_for_due_run(status, run)?,
             (state, _) => state,
         })
     }
@@ -271,7 +274,7 @@ impl<V: View> ApplyContext<'_, V> {
         let mut deferred = Vec::new();
         for id in self.children_on_same_worker(ended)? {
             let run = self.listed_run(id)?;
-            if run.state != RunState::Deferred {
+            if run.state != RunState::Pending(Deferred) {
                 return Ok(());
             }
             deferred.push(run);
@@ -314,7 +317,7 @@ impl<V: View> ApplyContext<'_, V> {
     ) -> Result<(), StorageFault> {
         for id in self.unfinished_children(parent)? {
             let child = self.listed_run(id)?;
-            if child.state.current_attempt_and_session().is_none() && !matches!(child.state, RunState::Lost { .. }) {
+            if child.state.is_pending() {
                 self.end_child(status, Some(&child), child.clone(), RunState::Terminated, reason.to_owned())?;
             }
         }

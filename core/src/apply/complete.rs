@@ -8,6 +8,7 @@ use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::limits;
+use crate::run::WaitReason::{Deferred, Delayed, Ready};
 use crate::run::{Attempt, AttemptEnd, LedgerLineContent, Run, RunResult, RunState, Verdict, truncate_reason};
 use crate::schedule::{format_approx_duration, format_duration};
 use crate::session::{JournalPosition, Session};
@@ -290,7 +291,7 @@ fn requeue<V: View>(
         delay = delay.max(1);
     }
     let until = ctx.now().plus_millis(delay);
-    let (task, was_lost) = (new.id.task, matches!(old.state, RunState::Lost { .. }));
+    let (task, was_lost) = (new.id.task, old.state.is_lost());
     let is_deferred = match was_lost {
         // The lost run no longer counts towards limits, and other runs may have taken its place.
         true => ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred,
@@ -301,11 +302,13 @@ fn requeue<V: View>(
         (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
         // Its worker may be gone.
         (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
-        (0, _) if is_deferred => RunState::Deferred,
+        (0, _) if is_deferred => RunState::Pending(Deferred),
         // The run still uses the group capacity it got when it became ready.
-        (0, state) if state.uses_capacity() && status.pause.is_none() && !ctx.lacks_worker(&new)? => RunState::Ready,
+        (0, state) if state.uses_capacity() && status.pause.is_none() && !ctx.lacks_worker(&new)? => {
+            RunState::Pending(Ready)
+        }
         (0, _) => ctx.state_for_due_run(status, &new)?,
-        _ => RunState::Delayed { until },
+        _ => RunState::Pending(Delayed { until }),
     };
     new.reason = reason;
     ctx.set_run(new.id, Some(old), Some(&new))?;
@@ -324,7 +327,7 @@ pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
     }
     let number = run.id.number;
     status.lost.retain(|lost| *lost != number);
-    if run.state != RunState::Deferred {
+    if run.state != RunState::Pending(Deferred) {
         status.add_live_run(run);
     } else if !status.deferred.contains(&number) {
         super::retry::insert_sorted(&mut status.deferred, number);
@@ -382,7 +385,7 @@ fn handle_unknown_outcome<V: View>(
     token: AttemptToken,
     reason: &str,
 ) -> Result<(), StorageFault> {
-    if matches!(old.state, RunState::Lost { .. }) {
+    if old.state.is_lost() {
         // The worker has returned but does not know the outcome either.
         new.reason = format!("{reason}; the outcome is unknown");
         return ctx.set_run(new.id, Some(old), Some(&new));
@@ -466,7 +469,7 @@ pub(super) fn requeue_unstarted_run<V: View>(
         return Ok(Reply::Completed { current: false });
     };
     check_assigned_to(&old, token, &session)?;
-    let lost = matches!(old.state, RunState::Lost { .. });
+    let lost = old.state.is_lost();
     if !is_current_attempt(&old, token) || (lost && !reconcile) {
         return Ok(Reply::Completed { current: false });
     }

@@ -4,6 +4,7 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::limits;
+use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
 use crate::run::{Run, RunState};
 use crate::schedule::format_duration;
 use crate::tables::View;
@@ -12,8 +13,8 @@ use crate::time::Timestamp;
 /// Returns when `Due` concerns a run that has not ended.
 pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
-        RunState::Delayed { until } | RunState::Absent { until } | RunState::Needing { until } => Some(until),
-        RunState::Blocked => run.rate_timer,
+        RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
+        RunState::Pending(Blocked) => run.rate_timer,
         RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
         _ => None,
     };
@@ -23,8 +24,7 @@ pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
 /// Returns when a run is stopped unless it has finished. A run that an operator backfills or retries begins after its time, and has no
 /// deadline.
 pub(super) fn deadline(run: &Run) -> Option<Timestamp> {
-    let cannot_be_stopped =
-        run.stopping.is_some() || run.state.is_terminal() || matches!(run.state, RunState::Lost { .. });
+    let cannot_be_stopped = run.stopping.is_some() || run.state.is_terminal() || run.state.is_lost();
     if cannot_be_stopped || run.tries_before.is_some() || run.origin.is_backfill() {
         return None;
     }
@@ -58,8 +58,10 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
             count += 1;
             continue;
         }
-        let is_lost = matches!(old.state, RunState::Lost { .. });
-        if (is_lost || matches!(old.state, RunState::Absent { .. })) && due_at(&old).is_some_and(|at| at <= ctx.now()) {
+        let is_lost = old.state.is_lost();
+        if (is_lost || matches!(old.state, RunState::Pending(Absent { .. })))
+            && due_at(&old).is_some_and(|at| at <= ctx.now())
+        {
             let old_status = ctx.status(id.task)?;
             let mut status = old_status.clone();
             if is_lost {
@@ -71,11 +73,11 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
             count += 1;
             continue;
         }
-        if old.state == RunState::Blocked && old.rate_timer.is_some() {
+        if old.state == RunState::Pending(Blocked) && old.rate_timer.is_some() {
             ctx.end_rate_timer(&old)?;
             count += 1;
         }
-        if let RunState::Delayed { until } = old.state
+        if let RunState::Pending(Delayed { until }) = old.state
             && (until <= ctx.now() || old.is_delayed_before_clock_reset(ctx.now()))
         {
             let old_status = ctx.status(id.task)?;

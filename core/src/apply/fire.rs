@@ -5,7 +5,7 @@ use super::runs::NewRun;
 use crate::command::{FireItem, Reply};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::run::{RunOrigin, RunState};
+use crate::run::RunOrigin;
 use crate::tables::{BacklogPeriod, SchedulerMetadata, View};
 use crate::task::{MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
@@ -163,7 +163,7 @@ fn find_unserved_run<V: View>(
     for number in status.regular_runs(&status.live).rev() {
         let run = ctx.find_run(RunId::new(id, number))?;
         // An attempt that went to a dead worker is no try.
-        let Some(run) = run.filter(|run| run.state == RunState::Ready && run.tries == 0) else {
+        let Some(run) = run.filter(|run| run.state.is_ready() && run.tries == 0) else {
             break;
         };
         if now.millis_since(run.scheduled_at) >= limits::MISSED_THRESHOLD_MS {

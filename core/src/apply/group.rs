@@ -9,6 +9,7 @@ use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::limits;
 use crate::plan::WorkerRequirements;
+use crate::run::WaitReason::{Absent, Blocked, Needing, Paused, Ready, Successor};
 use crate::run::{Run, RunState};
 use crate::session::Session;
 use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run};
@@ -17,31 +18,33 @@ use crate::time::Timestamp;
 use std::collections::BTreeSet;
 
 impl<V: View> ApplyContext<'_, V> {
-    /// Returns the new state of a run that is due and that no other run of its task holds up.
+    /// Returns the new state of a run that is due and that no other run of its task holds up. The run waits for the first of these that
+    /// applies: its needs, its predecessor, a pause, its own worker, its group. The group comes last, so that a run that cannot start
+    /// takes no capacity from others.
     pub(super) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
         if run.has_unmet_needs() {
             let until = self.end_of_wait_for_needs(status, run);
-            return Ok(RunState::Needing { until });
+            return Ok(RunState::Pending(Needing { until }));
         }
         if self.has_predecessor(run.id.task, status)? {
-            return Ok(RunState::Successor);
+            return Ok(RunState::Pending(Successor));
         }
         if status.pause.is_some() {
-            return Ok(RunState::Paused);
+            return Ok(RunState::Pending(Paused));
         }
         if let Some(until) = self.end_of_wait_for_worker(status, run)? {
-            return Ok(RunState::Absent { until });
+            return Ok(RunState::Pending(Absent { until }));
         }
         let Some(group) = &run.policy.group else {
-            return Ok(RunState::Ready);
+            return Ok(RunState::Pending(Ready));
         };
         let capacity = self.group_capacity(&run.namespace, &group.name)?;
         // Blocked runs come first. `unblock_runs` lets a run without a worker leave the group.
         let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
         if is_full || self.exceeds_rate(run, capacity.reserved)? || self.lacks_worker(run)? {
-            return Ok(RunState::Blocked);
+            return Ok(RunState::Pending(Blocked));
         }
-        Ok(RunState::Ready)
+        Ok(RunState::Pending(Ready))
     }
 
     /// Whether a run of a group needs labels or a queue that no available worker has.
@@ -98,7 +101,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(());
         };
         let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
-        let waits = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state == RunState::Blocked));
+        let waits = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state == RunState::Pending(Blocked)));
         let reserves = |run: Option<&Run>| u64::from(run.is_some_and(Run::reserves_start));
         let after = (takes(new), waits(new), reserves(new));
         let previous = (takes(old), waits(old), reserves(old));
@@ -118,7 +121,7 @@ impl<V: View> ApplyContext<'_, V> {
             self.put(&key, Kind::GroupCapacity, &capacity);
         }
         // A blocked run that leaves may have held up one with a higher limit.
-        let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| run.state != RunState::Ready);
+        let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
         // One that arrives may be the first in the order, and have a higher limit than the others. The first of all needs a timer.
         let may_fit = capacity.blocked > before.blocked
             && capacity.taken < u64::from(group.limit)
@@ -169,7 +172,7 @@ impl<V: View> ApplyContext<'_, V> {
             let mut new = old.clone();
             new.rate_timer = None;
             // The last one keeps its capacity, so that its end continues this work.
-            (new.state, new.has_left_group) = (RunState::Ready, left > 0 && self.lacks_worker(&old)?);
+            (new.state, new.has_left_group) = (RunState::Pending(Ready), left > 0 && self.lacks_worker(&old)?);
             self.set_run(id, Some(&old), Some(&new))?;
         }
         Ok(())

@@ -8,6 +8,7 @@ use crate::command::LeaderHint;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::queue::QueueColumn;
+use crate::run::WaitReason::{Blocked, Ready};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, ReadyPosition, TaskList, View, WaitingEntry};
 use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
@@ -65,16 +66,15 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     // A backfill has the oldest times, so it would otherwise hold up all regular runs until its end.
     let priority = if run.origin.yields() { YIELDING_PRIORITY } else { policy.priority };
     let list = match run.state {
-        RunState::Ready => {
+        RunState::Pending(Ready) => {
             Some(Key::Ready(ReadyPosition { class: run.worker_requirements_key(), priority, due: at, run: run.id }))
         }
-        RunState::Blocked => {
+        RunState::Pending(Blocked) => {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, priority, at, run.id))
         }
-        // The task of a deferred or paused run lists it.
-        RunState::Delayed { .. } | RunState::Deferred | RunState::Paused | RunState::Absent { .. } => None,
-        RunState::Needing { .. } | RunState::Successor => None,
+        // The status of its task lists it.
+        RunState::Pending(_) => None,
         RunState::Expanded => Some(Key::Expanded(run.id)),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
@@ -92,8 +92,8 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
         }
     };
     let worker = run.required_worker();
-    let is_selective = run.state == RunState::Ready && run.uses_capacity() && run.is_selective_in_group();
-    let is_lost = matches!(run.state, RunState::Lost { .. });
+    let is_selective = run.state.is_ready() && run.uses_capacity() && run.is_selective_in_group();
+    let is_lost = run.state.is_lost();
     [
         Some(worker.map_or(Key::Unfinished(at, run.id), |_| Key::UnfinishedChild(run.id))),
         worker
@@ -306,14 +306,8 @@ impl<V: View> ApplyContext<'_, V> {
         Some(match run.state {
             RunState::Expanded => return None,
             RunState::Finished | RunState::Failed | RunState::Terminated if run.child.is_some() => return None,
-            RunState::Ready => &mut self.meta.ready,
-            RunState::Delayed { .. }
-            | RunState::Deferred
-            | RunState::Blocked
-            | RunState::Paused
-            | RunState::Successor
-            | RunState::Needing { .. }
-            | RunState::Absent { .. } => &mut self.meta.delayed,
+            RunState::Pending(Ready) => &mut self.meta.ready,
+            RunState::Pending(_) => &mut self.meta.delayed,
             RunState::Assigned { .. } | RunState::Running { .. } => &mut self.meta.running,
             RunState::Lost { .. } => &mut self.meta.lost,
             RunState::Finished => &mut self.meta.finished,

@@ -9,6 +9,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::needs::{NeedState, describe_unmet, needing_tasks, read_need_states};
+use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::tables::{Key, Table, View};
 use crate::task::{NextRun, Policy, ScheduleKind, TaskSpec, TaskStatus};
@@ -169,7 +170,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Writes a run whose needs have changed. If they were its obstacle and are met, it goes on.
     fn store_needs(&mut self, status: &mut TaskStatus, old: &Run, mut run: Run) -> Result<(), StorageFault> {
-        let is_released = matches!(run.state, RunState::Needing { .. }) && !run.has_unmet_needs();
+        let is_released = matches!(run.state, RunState::Pending(Needing { .. })) && !run.has_unmet_needs();
         if is_released && !self.defer_if_overlapping(status, &mut run)? {
             run.state = self.state_for_due_run(status, &run)?;
         }
@@ -178,7 +179,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Whether a task has needs, and each of its live runs waits for them.
     pub(super) fn are_all_live_runs_needing(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
-        let is_needing = |run: &Run| matches!(run.state, RunState::Needing { .. });
+        let is_needing = |run: &Run| matches!(run.state, RunState::Pending(Needing { .. }));
         Ok(!status.policy.needs.is_empty() && self.read_runs(task, &status.live)?.iter().all(is_needing))
     }
 
@@ -196,7 +197,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Whether a run has waited for its needs as long as it may.
     pub(super) fn is_wait_for_needs_over(&self, run: &Run) -> bool {
         let until = match run.state {
-            RunState::Needing { until } => Some(until),
+            RunState::Pending(Needing { until }) => Some(until),
             _ => deadline(run).filter(|_| run.has_unmet_needs()),
         };
         until.is_some_and(|until| until <= self.now())
@@ -234,9 +235,9 @@ impl<V: View> ApplyContext<'_, V> {
             let old = self.run(id)?;
             let mut run = old.clone();
             run.needs = self.new_needs(status, &run.origin)?;
-            if let RunState::Needing { .. } = run.state {
+            if let RunState::Pending(Needing { .. }) = run.state {
                 let until = self.end_of_wait_for_needs(status, &run);
-                run.state = RunState::Needing { until };
+                run.state = RunState::Pending(Needing { until });
             }
             self.store_needs(status, &old, run)?;
         }

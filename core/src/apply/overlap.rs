@@ -8,6 +8,7 @@ use super::retry::insert_sorted;
 use super::runs::InitialRunState;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
+use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::View;
 use crate::task::{OverlapPolicy, TaskStatus};
@@ -39,21 +40,21 @@ impl<V: View> ApplyContext<'_, V> {
     fn has_obstacle(&self, task: TaskId, status: &TaskStatus, except: Option<u64>) -> Result<bool, StorageFault> {
         let state = |number| self.listed_run(RunId::new(task, number)).map(|run| run.state);
         for number in status.regular_runs(&status.live).filter(|number| Some(*number) != except) {
-            if status.policy.needs.is_empty() || !matches!(state(number)?, RunState::Needing { .. }) {
+            if status.policy.needs.is_empty() || !matches!(state(number)?, RunState::Pending(Needing { .. })) {
                 return Ok(true);
             }
         }
         let Some(turn) = status.turn.filter(|turn| Some(*turn) != except) else {
             return Ok(false);
         };
-        Ok(!matches!(state(turn)?, RunState::Delayed { .. } | RunState::Needing { .. }))
+        Ok(!matches!(state(turn)?, RunState::Pending(Delayed { .. } | Needing { .. })))
     }
 
     /// Whether a catch-up run must wait although runs may overlap: for another one, or for the run of a backfill that is under way.
     fn has_obstacle_to_catch_up(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
         for number in status.turn.into_iter().chain(status.regular_runs(&status.live)) {
             let run = self.listed_run(RunId::new(task, number))?;
-            let lets_pass = matches!(run.state, RunState::Delayed { .. } | RunState::Needing { .. });
+            let lets_pass = matches!(run.state, RunState::Pending(Delayed { .. } | Needing { .. }));
             if run.origin.is_sequential() && !(run.origin.yields() && lets_pass) {
                 return Ok(true);
             }
@@ -72,7 +73,7 @@ impl<V: View> ApplyContext<'_, V> {
         }
         status.remove_live_run(number);
         insert_sorted(&mut status.deferred, number);
-        run.state = RunState::Deferred;
+        run.state = RunState::Pending(Deferred);
         Ok(true)
     }
 
@@ -82,7 +83,7 @@ impl<V: View> ApplyContext<'_, V> {
         if std::mem::take(&mut new.has_lost_turn) && status.turn != Some(old.id.number) {
             status.remove_live_run(old.id.number);
             insert_sorted(&mut status.deferred, old.id.number);
-            new.state = RunState::Deferred;
+            new.state = RunState::Pending(Deferred);
             self.set_run(old.id, Some(old), Some(&new))?;
             return self.release_next_deferred_run(status, old.id.task);
         }
@@ -126,8 +127,7 @@ impl<V: View> ApplyContext<'_, V> {
         for number in status.live.clone().into_iter().rev() {
             let old = self.listed_run(RunId::new(task, number))?;
             let mut new = old.clone();
-            let is_due =
-                matches!(old.state, RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Successor);
+            let is_due = matches!(old.state, RunState::Pending(Ready | Blocked | Paused | Successor));
             if is_due && self.defer_if_overlapping(status, &mut new)? {
                 self.set_run(old.id, Some(&old), Some(&new))?;
             }

@@ -6,6 +6,7 @@ use crate::command::{MissedRange, Reply};
 use crate::error::Rejection;
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::RunState;
+use crate::run::WaitReason::{Blocked, Paused, Ready};
 use crate::schedule::Schedule;
 use crate::tables::View;
 use crate::task::{NextRun, Pause, ScheduleKind, TaskState, TaskStatus};
@@ -81,8 +82,8 @@ fn pause_or_resume_runs<V: View>(
     for id in live.chain(ctx.unfinished_children_of_task(task)?) {
         let old = ctx.run(id)?;
         let changes = match old.state {
-            RunState::Ready | RunState::Blocked => status.pause.is_some(),
-            RunState::Paused => status.pause.is_none(),
+            RunState::Pending(Ready | Blocked) => status.pause.is_some(),
+            RunState::Pending(Paused) => status.pause.is_none(),
             _ => false,
         };
         if changes {

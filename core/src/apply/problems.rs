@@ -112,7 +112,7 @@ impl<V: View> ApplyContext<'_, V> {
             report.text += &format!(" {} runs in a row have failed.", recent.failures);
         }
         report.text.extend(recent.finished_at.map(|at| format!(" Last success: {at}.")));
-        if matches!(run.state, RunState::Lost { .. }) {
+        if run.state.is_lost() {
             report.advice = format!("find out its outcome, and record it: `schedcli resolve {}`", run.id);
         }
         self.open_task_problem(ProblemKind::Failing, run.id.task, status, report)

@@ -6,6 +6,7 @@ use super::runs::{InitialRunState, end_attempt};
 use super::session::is_lease_expired;
 use crate::command::{LostRunOutcome, Reply};
 use crate::ids::RunId;
+use crate::run::WaitReason::{Deferred, Delayed, Paused, Ready};
 use crate::run::{AttemptEnd, LedgerLineContent, RunState};
 use crate::tables::View;
 use crate::task::TaskState;
@@ -57,14 +58,14 @@ pub(super) fn resolve_lost_run<V: View>(
                 ctx.state_for_new_child(&status, &new)?
             } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
                 // The delay frees the capacity of its old group.
-                RunState::Delayed { until: ctx.now() }
+                RunState::Pending(Delayed { until: ctx.now() })
             } else if old.state.uses_capacity() {
                 // It keeps its place.
-                status.pause.as_ref().map_or(RunState::Ready, |_| RunState::Paused)
+                status.pause.as_ref().map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
             } else {
                 match ctx.manual_run_state(id.task, &status, &old.origin)? {
                     InitialRunState::Ready => ctx.state_for_due_run(&status, &new)?,
-                    InitialRunState::Deferred => RunState::Deferred,
+                    InitialRunState::Deferred => RunState::Pending(Deferred),
                 }
             };
             if old.state.uses_capacity() {

@@ -5,6 +5,7 @@ use super::runs::InitialRunState;
 use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
+use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::{AttemptEnd, Run, RunState};
 use crate::tables::View;
 use crate::task::{RetryPolicy, TaskState, TaskStatus};
@@ -14,7 +15,7 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
     let old = ctx.status(id.task)?;
     let mut status = old.clone();
     let reply = Reply::Run { run: Some(id), task: id.task };
-    if matches!(old_run.state, RunState::Delayed { .. }) {
+    if matches!(old_run.state, RunState::Pending(Delayed { .. })) {
         ctx.end_delay(&mut status, &old_run)?;
         ctx.set_status(id.task, Some(&old), Some(&status))?;
         return Ok(reply);
@@ -49,7 +50,7 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
         }
         InitialRunState::Deferred => {
             insert_sorted(&mut status.deferred, id.number);
-            RunState::Deferred
+            RunState::Pending(Deferred)
         }
     };
     ctx.set_run(id, Some(&old_run), Some(&run))?;
@@ -84,7 +85,7 @@ pub(super) fn apply_changed_tries<V: View>(
             ctx.end_run(status, &old, new, RunState::Failed, cause.to_owned())?;
             continue;
         }
-        if let RunState::Delayed { until } = &mut new.state {
+        if let RunState::Pending(Delayed { until }) = &mut new.state {
             let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
             *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
         }

@@ -7,6 +7,7 @@ use crate::command::{CalendarSkippedRange, LeaderHint, MissedRange};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, TaskId};
 use crate::limits;
+use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::{Attempt, AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use crate::schedule::format_duration;
 use crate::session::Session;
@@ -58,7 +59,7 @@ impl<V: View> ApplyContext<'_, V> {
         let mut run = Run {
             params,
             inputs: new.inputs,
-            state: RunState::Deferred,
+            state: RunState::Pending(Deferred),
             by: self.by.clone(),
             trace: self.trace,
             needs: self.new_needs(status, &new.origin)?,
@@ -84,7 +85,7 @@ impl<V: View> ApplyContext<'_, V> {
             let until = status.caught_up_at.map_or(now, |last| last.plus_millis(pace).max(now));
             status.caught_up_at = Some(until);
             if until > now {
-                run.state = RunState::Delayed { until };
+                run.state = RunState::Pending(Delayed { until });
                 run.reason = format!("missed runs start at least {} apart", format_duration(every));
                 return Ok(());
             }

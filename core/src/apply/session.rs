@@ -9,6 +9,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
+use crate::run::WaitReason::{Blocked, Ready};
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, decode_run};
@@ -95,12 +96,12 @@ fn resume_lost_attempt<V: View>(
         return Ok(());
     }
     let has_capacity = match run.state {
-        RunState::Ready if run.has_left_group => {
-            ctx.state_for_due_run(&ctx.status(run.id.task)?, run)? == RunState::Ready
+        RunState::Pending(Ready) if run.has_left_group => {
+            ctx.state_for_due_run(&ctx.status(run.id.task)?, run)? == RunState::Pending(Ready)
         }
-        RunState::Ready => true,
+        RunState::Pending(Ready) => true,
         // A rate has counted this start already.
-        RunState::Blocked => !run.has_concurrency_limit(),
+        RunState::Pending(Blocked) => !run.has_concurrency_limit(),
         _ => false,
     };
     if !has_capacity || !WorkerRequirements::from_run(run).allows_session(session) {

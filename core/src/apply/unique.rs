@@ -13,6 +13,7 @@ use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
+use crate::run::WaitReason::{Delayed, Successor};
 use crate::run::{Run, RunState};
 use crate::session::NODE_QUEUE;
 use crate::tables::{Key, View};
@@ -95,8 +96,8 @@ impl<V: View> ApplyContext<'_, V> {
                 new.params =
                     with_param_defaults(&spec.params, if run.origin.is_scheduled() { &[] } else { &run.params });
                 (new.scheduled_at, new.state) = match (until, run.state) {
-                    (Some(until), _) => (until, RunState::Delayed { until }),
-                    (None, RunState::Delayed { .. }) => (self.now(), self.state_for_due_run(&status, &run)?),
+                    (Some(until), _) => (until, RunState::Pending(Delayed { until })),
+                    (None, RunState::Pending(Delayed { .. })) => (self.now(), self.state_for_due_run(&status, &run)?),
                     // It keeps its place, so that frequent calls do not starve it.
                     (None, state) => (run.scheduled_at, state),
                 };
@@ -142,7 +143,7 @@ impl<V: View> ApplyContext<'_, V> {
             self.put(&Key::Name(&spec.namespace, name), Kind::NameEntry, &other);
         }
         for run in self.live_runs(other, &status)? {
-            if run.state == RunState::Successor {
+            if run.state == RunState::Pending(Successor) {
                 let state = self.state_for_due_run(&status, &run)?;
                 self.set_run(run.id, Some(&run), Some(&Run { state, ..run.clone() }))?;
             }

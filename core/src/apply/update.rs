@@ -12,6 +12,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::run::RunState;
+use crate::run::WaitReason::{Blocked, Ready};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, View};
 use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
@@ -181,18 +182,14 @@ fn requeue_waiting_runs<V: View>(
         let Some(old) = ctx.find_run(id)? else {
             return Err(StorageFault::Inconsistent(format!("live run {id} has no record")));
         };
-        let waits = matches!(
-            old.state,
-            RunState::Ready | RunState::Blocked | RunState::Paused | RunState::Deferred | RunState::Delayed { .. }
-        );
-        if !waits && old.state != RunState::Successor && !old.has_unmet_needs() {
+        if !old.state.is_pending() {
             continue;
         }
         // Leaves the old group first, to free its capacity for other runs or for this one.
         ctx.set_run(id, Some(&old), None)?;
         let mut new = old;
         new.adopt_policy(status);
-        if matches!(new.state, RunState::Ready | RunState::Blocked) {
+        if matches!(new.state, RunState::Pending(Ready | Blocked)) {
             new.state = ctx.state_for_due_run(status, &new)?;
         }
         ctx.set_run(id, None, Some(&new))?;

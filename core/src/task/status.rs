@@ -204,7 +204,7 @@ impl TaskStatus {
 
     /// Whether the outcome of a run says how the task is now. That of a retried or LOST run does not, once a later run has had one.
     pub fn shows_health(&self, run: &Run) -> bool {
-        let has_had_outcome = run.tries_before.is_some() || matches!(run.state, RunState::Lost { .. });
+        let has_had_outcome = run.tries_before.is_some() || run.state.is_lost();
         run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
     }
 

@@ -4,7 +4,7 @@ use crate::{GRACE, INTERVAL, Outcome, World};
 use sched_core::codec::{Kind, decode};
 use sched_core::command::AssignItem;
 use sched_core::plan::plan_fire;
-use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunResult, RunState, Verdict};
+use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunResult, Verdict};
 use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::tables::{Key, MemTables, Table, View, read_record};
 use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, OverlapPolicy, Policy, TaskSpec, TaskStatus};
@@ -119,7 +119,7 @@ impl Machine {
     /// Assigns every ready run to the worker, which starts it at once.
     fn assign(&mut self, now: i64) {
         let session = self.session;
-        let ready = self.runs().into_iter().filter(|run| run.state == RunState::Ready);
+        let ready = self.runs().into_iter().filter(|run| run.state.is_ready());
         let ready: Vec<(RunId, i64)> = ready.map(|run| (run.id, run.scheduled_at.as_millis())).collect();
         for (run, scheduled_at) in ready {
             let items = vec![AssignItem::new(run, session)];

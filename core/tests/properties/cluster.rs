@@ -15,6 +15,7 @@ use sched_core::notice::{Event, Notification, Stage};
 use sched_core::outcomes::outcome_at;
 use sched_core::plan::{self, WorkerRequirements};
 use sched_core::revisions::read_revisions;
+use sched_core::run::WaitReason::{Absent, Blocked, Delayed, Needing, Ready};
 use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::session::{DrainedWorker, Session};
@@ -445,11 +446,11 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
         RunOrigin::Scheduled | RunOrigin::CatchUp | RunOrigin::After { .. } => Origin::Schedule,
     };
     let phase = match run.state {
-        RunState::Ready => Phase::Ready,
-        RunState::Delayed { until } => Phase::Delayed(until.as_millis()),
-        RunState::Needing { until } => Phase::Needing(until.as_millis()),
-        RunState::Absent { until } => Phase::Absent(until.as_millis()),
-        RunState::Blocked => Phase::Blocked,
+        RunState::Pending(Ready) => Phase::Ready,
+        RunState::Pending(Delayed { until }) => Phase::Delayed(until.as_millis()),
+        RunState::Pending(Needing { until }) => Phase::Needing(until.as_millis()),
+        RunState::Pending(Absent { until }) => Phase::Absent(until.as_millis()),
+        RunState::Pending(Blocked) => Phase::Blocked,
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Expanded => Phase::Executing,
         RunState::Lost { .. } => Phase::Lost,
         RunState::Finished => Phase::Finished,

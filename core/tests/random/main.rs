@@ -24,7 +24,7 @@ use sched_core::command::{
 use sched_core::config::Config;
 use sched_core::fleet::select_workers;
 use sched_core::ids::TaskRef;
-use sched_core::run::{Run, RunState};
+use sched_core::run::Run;
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
 use sched_core::tables::{
     Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
@@ -248,7 +248,7 @@ impl World {
     /// Expands a ready parent most of the time. Its workers are the suitable ones, or any.
     fn expand(&mut self) -> Command {
         let mut parents = self.runs();
-        parents.retain(|run| run.is_parent() && run.state == RunState::Ready);
+        parents.retain(|run| run.is_parent() && run.state.is_ready());
         let any = (0..4).filter(|_| !self.rng.one_in(4)).map(|n| format!("w{n}")).collect();
         let (run, workers) = match self.rng.pick(&parents) {
             Some(parent) if self.rng.one_in(3) => (parent.id, select_workers(&self.tables, &parent).expect("readable")),

@@ -1,6 +1,7 @@
 //! Formats the output of a script.
 
 use sched_core::run::RunState;
+use sched_core::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use sched_core::task::NextRun;
 use sched_core::{LeaderHint, Reply, RunId};
 
@@ -15,14 +16,14 @@ pub(super) fn show_next(next: NextRun) -> String {
 pub(super) fn show_state(state: RunState) -> String {
     let word = state.as_str();
     match state {
-        RunState::Ready => format!("{word} ready"),
-        RunState::Deferred => format!("{word} deferred"),
-        RunState::Successor => format!("{word} successor"),
-        RunState::Paused => format!("{word} paused"),
-        RunState::Blocked => format!("{word} blocked"),
-        RunState::Absent { until } => format!("{word} absent until={}", until.as_millis()),
-        RunState::Needing { until } => format!("{word} needing until={}", until.as_millis()),
-        RunState::Delayed { until } => format!("{word} until={}", until.as_millis()),
+        RunState::Pending(Ready) => format!("{word} ready"),
+        RunState::Pending(Deferred) => format!("{word} deferred"),
+        RunState::Pending(Successor) => format!("{word} successor"),
+        RunState::Pending(Paused) => format!("{word} paused"),
+        RunState::Pending(Blocked) => format!("{word} blocked"),
+        RunState::Pending(Absent { until }) => format!("{word} absent until={}", until.as_millis()),
+        RunState::Pending(Needing { until }) => format!("{word} needing until={}", until.as_millis()),
+        RunState::Pending(Delayed { until }) => format!("{word} until={}", until.as_millis()),
         RunState::Assigned { token, session } | RunState::Running { token, session } => {
             format!("{word} token={token} session={session}")
         }

@@ -19,7 +19,6 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use ready::{PlannedAssignment, ReadyList};
 use sched_core::command::{Command, CommandWithOrigin, Reply};
-use sched_core::run::RunState;
 use sched_core::tables::View;
 use sched_core::{LeaderHint, StorageFault};
 use sched_raft::ProposeError;
@@ -245,7 +244,7 @@ async fn propose_dispatch_batch(
     // A worker whose token has just expired gets nothing. Its stream ends soon. Runs that their group has blocked are not tried again.
     let is_ready = |planned: &PlannedAssignment| {
         let run = state::read_run(&shared.replica.shared_view(), planned.item.run).or_stop();
-        run.is_some_and(|run| run.state == RunState::Ready)
+        run.is_some_and(|run| run.state.is_ready())
     };
     if !reports.is_empty() || (planned.len() == count && planned.iter().any(is_ready)) {
         sleep(RETRY_DELAY).await;

@@ -14,6 +14,7 @@ use sched_core::explain::describe_worker_requirements;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
 use sched_core::plan::WorkerRequirements;
 use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::run::WaitReason::Ready;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{Key, Pair, Table, View, decode_record};
@@ -231,7 +232,7 @@ fn inspect_run(
         return Ok(());
     };
     let (kind, patience, text, advice) = match (run.state, run.attempts.last()) {
-        (RunState::Ready, _) if now.millis_since(run.scheduled_at) >= WAIT_MS_MAX && !has_worker(run) => {
+        (RunState::Pending(Ready), _) if now.millis_since(run.scheduled_at) >= WAIT_MS_MAX && !has_worker(run) => {
             let (due, wanted) = (run.scheduled_at, describe_worker_requirements(run));
             let text = format!("was due at {due} and cannot start: no worker{wanted} is connected.");
             let advice = "start such a worker, or correct the task";

@@ -5,6 +5,7 @@ use sched_core::check::check;
 use sched_core::command::AssignItem;
 use sched_core::ids::{AttemptToken, RunId, SessionId, TaskId};
 use sched_core::run::RunState;
+use sched_core::run::WaitReason::{Delayed, Ready};
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
 use sched_trust::{ClusterKey, EncryptedValue};
@@ -96,7 +97,7 @@ async fn restored_cluster_is_shut_down_with_interrupted_runs_lost_or_requeued() 
     assert!(state::sessions(&view).unwrap().is_empty());
     let state_of = |task| state::read_run(&view, RunId::new(task, 1)).unwrap().unwrap().state;
     assert!(matches!(state_of(once), RunState::Lost { .. }));
-    assert!(matches!(state_of(again), RunState::Ready | RunState::Delayed { .. }));
+    assert!(matches!(state_of(again), RunState::Pending(Ready | Delayed { .. })));
     drop((view, data));
 
     let taken = restore(&file, &new, None, false).await.unwrap_err().to_string();

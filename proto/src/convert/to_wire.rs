@@ -12,6 +12,7 @@ use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::command::{LostRunOutcome, SpoolOp};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
+use sched_core::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
@@ -279,14 +280,7 @@ pub fn lost_run_outcome(resolution: LostRunOutcome) -> v1::Resolution {
 /// A run's state. [`run`] adds why it is pending.
 pub fn run_state(state: RunState) -> v1::RunState {
     match state {
-        RunState::Ready
-        | RunState::Delayed { .. }
-        | RunState::Deferred
-        | RunState::Blocked
-        | RunState::Paused
-        | RunState::Successor
-        | RunState::Needing { .. }
-        | RunState::Absent { .. } => v1::RunState::Pending,
+        RunState::Pending(_) => v1::RunState::Pending,
         RunState::Assigned { .. } => v1::RunState::Assigned,
         RunState::Running { .. } | RunState::Expanded => v1::RunState::Running,
         RunState::Lost { .. } => v1::RunState::Lost,
@@ -328,25 +322,18 @@ impl RunTaskInfo {
 /// A run, without its output.
 pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
     let (pending, delayed_until) = match run.state {
-        RunState::Ready => (v1::Pending::Ready, None),
-        RunState::Delayed { until } => (v1::Pending::Delayed, Some(until)),
-        RunState::Deferred | RunState::Successor => (v1::Pending::Deferred, None),
-        RunState::Blocked => (v1::Pending::Blocked, None),
-        RunState::Paused => (v1::Pending::Paused, None),
-        RunState::Absent { until } => (v1::Pending::Absent, Some(until)),
-        RunState::Needing { until } => (v1::Pending::Needing, Some(until)),
+        RunState::Pending(Ready) => (v1::Pending::Ready, None),
+        RunState::Pending(Delayed { until }) => (v1::Pending::Delayed, Some(until)),
+        RunState::Pending(Deferred | Successor) => (v1::Pending::Deferred, None),
+        RunState::Pending(Blocked) => (v1::Pending::Blocked, None),
+        RunState::Pending(Paused) => (v1::Pending::Paused, None),
+        RunState::Pending(Absent { until }) => (v1::Pending::Absent, Some(until)),
+        RunState::Pending(Needing { until }) => (v1::Pending::Needing, Some(until)),
         _ => (v1::Pending::Unspecified, None),
     };
     let attempt_began = run.attempts.last().map(|attempt| attempt.assigned_at);
     let (started_at, ran_ms, exit_code) = match run.state {
-        RunState::Ready
-        | RunState::Delayed { .. }
-        | RunState::Deferred
-        | RunState::Blocked
-        | RunState::Paused
-        | RunState::Successor
-        | RunState::Needing { .. }
-        | RunState::Absent { .. } => (None, None, None),
+        RunState::Pending(_) => (None, None, None),
         RunState::Assigned { .. } | RunState::Running { .. } | RunState::Lost { .. } => (attempt_began, None, None),
         RunState::Expanded => (run.started_at, None, None),
         RunState::Finished | RunState::Failed | RunState::Terminated => {
@@ -429,20 +416,20 @@ fn run_state_reason(run: &Run) -> String {
         return children.summary();
     }
     let wanted = sched_core::explain::describe_worker_requirements(run);
-    if run.state == RunState::Ready && !wanted.is_empty() && run.reason.is_empty() {
+    if run.state.is_ready() && !wanted.is_empty() && run.reason.is_empty() {
         return format!("waiting for a worker{wanted}");
     }
-    if run.state == RunState::Paused && run.reason.is_empty() {
+    if run.state == RunState::Pending(Paused) && run.reason.is_empty() {
         return "waiting for its task to be resumed".to_owned();
     }
-    if matches!(run.state, RunState::Needing { .. }) {
+    if matches!(run.state, RunState::Pending(Needing { .. })) {
         return "waiting for the runs that it needs".to_owned();
     }
-    if run.state == RunState::Successor {
+    if run.state == RunState::Pending(Successor) {
         return "waiting for an earlier task with the same name".to_owned();
     }
     match &run.policy.group {
-        Some(group) if run.state == RunState::Blocked && run.reason.is_empty() => {
+        Some(group) if run.state == RunState::Pending(Blocked) && run.reason.is_empty() => {
             let rate = run.policy.rate.map(|rate| format!(" at {rate}")).unwrap_or_default();
             format!("waiting for capacity in group {}{rate}", group.name)
         }

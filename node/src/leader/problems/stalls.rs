@@ -13,6 +13,7 @@ use crate::state;
 use sched_core::ids::RunId;
 use sched_core::plan::WorkerRequirements;
 use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::run::WaitReason::{Blocked, Delayed, Ready, Successor};
 use sched_core::run::{Attempt, AttemptEnd, Run, RunState};
 use sched_core::tables::{Key, Pair, Table, View};
 use sched_core::text::shortened_to;
@@ -80,7 +81,7 @@ impl Lines {
             runs.extend(state::read_run(view, state::decode_run_id(key)?)?);
         }
         for run in runs.iter().filter(|run| run.application_queue().is_some()) {
-            let id = run.group_line().filter(|_| run.state == RunState::Blocked).or_else(|| run.queue_line());
+            let id = run.group_line().filter(|_| run.state == RunState::Pending(Blocked)).or_else(|| run.queue_line());
             let Some(id) = id.filter(|id| !self.0.contains_key(id)) else {
                 continue;
             };
@@ -125,7 +126,7 @@ impl Lines {
         for line in stalled {
             let found = state::read_run(view, line.witness)?.zip(state::read_task_status(view, line.witness.task)?);
             let Some((run, status)) = found else { continue };
-            if !queues.insert(run.queue_line()) || run.state == RunState::Ready && !has_worker(&run) {
+            if !queues.insert(run.queue_line()) || run.state.is_ready() && !has_worker(&run) {
                 continue;
             }
             let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
@@ -152,8 +153,8 @@ fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, Stora
         attempt.ended == Some(AttemptEnd::Snoozed) && now.millis_since(start).abs() <= SHORT_SNOOZE_MS_MAX
     };
     Ok(match (run.state, &run.attempts[..]) {
-        (RunState::Ready | RunState::Blocked | RunState::Successor | RunState::Assigned { .. }, _) => true,
-        (RunState::Delayed { until }, [.., last]) => is_snooze_near(last, until.max(now)),
+        (RunState::Pending(Ready | Blocked | Successor) | RunState::Assigned { .. }, _) => true,
+        (RunState::Pending(Delayed { until }), [.., last]) => is_snooze_near(last, until.max(now)),
         (RunState::Running { session, .. }, [only]) if only.is_prefetched => {
             let slots = state::session(view, session)?.map_or(0, |session| session.slots as usize);
             let (from, to) = Key::session_runs_range(session);
@@ -179,7 +180,7 @@ fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report
     let mut text = format!("stands still: run {} waits, and none has ended since {}.", witness.id, line.since);
     let (workers, mut holders) = find_slot_holders(view, witness)?;
     let mut held = "The slots of its workers are".to_owned();
-    if let Some(group) = witness.policy.group.as_ref().filter(|_| witness.state == RunState::Blocked) {
+    if let Some(group) = witness.policy.group.as_ref().filter(|_| witness.state == RunState::Pending(Blocked)) {
         text += &format!(" It waits for the group {}", group.name);
         text.extend(witness.policy.rate.map(|rate| format!(", which has the rate {rate}")));
         text += ".";
