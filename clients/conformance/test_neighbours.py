@@ -16,12 +16,12 @@ KINDS = {
     "throw": ("broken", "broken"),
     "recurse": ("RecursionError", "call stack"),
     "exit": ("code 3", "process.exit(3)"),
-    "sigkill": ("signal 9", "worker_lost"),
+    "sigkill": ("signal 9", "lost too often"),
     "throw_in_callback": (LIMIT, "broken"),
     "forget_await": ("", "broken"),
     **dict.fromkeys(["hang", "swallow_stop", "spin", "block_natively", "subprocess", "daemon", "orphan", "fork", "flood"], (LIMIT, LIMIT)),
     **dict.fromkeys(["close_output", "leak_memory", "leak_context", "return_junk"], ("", "")),
-    "leak_files": ("", "worker_lost"),
+    "leak_files": ("", "lost too often"),
     "change_folder": ("", "process.chdir"),
 }
 CASES = [

@@ -78,18 +78,6 @@ impl Children {
             RunState::Finished
         }
     }
-
-    /// Returns the counts in words: `1 of 3 workers finished, 2 failed`.
-    pub fn summary(&self) -> String {
-        let workers = if self.total == 1 { "worker" } else { "workers" };
-        let mut text = format!("{} of {} {workers} finished", self.finished, self.total);
-        let others =
-            [(self.failed, "failed"), (self.lost, "lost"), (self.cancelled, "cancelled"), (self.skipped, "skipped")];
-        for (count, word) in others.into_iter().filter(|(count, _)| *count > 0) {
-            text.push_str(&format!(", {count} {word}"));
-        }
-        text
-    }
 }
 
 impl Run {

@@ -32,7 +32,7 @@ pub enum Kind {
     Reply = 7,
     /// [`crate::tables::SchedulerMetadata`].
     Meta = 8,
-    /// [`crate::run::LedgerLine`].
+    /// [`crate::ledger::LedgerLine`].
     LedgerLine = 9,
     /// A task id in the name index.
     NameEntry = 10,

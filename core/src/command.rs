@@ -3,13 +3,11 @@
 mod access;
 mod effect;
 mod items;
-mod resolution;
 mod spool;
 
 pub use access::AccessChange;
 pub use effect::{LeaderHint, Outcome};
-pub use items::{AssignItem, CalendarSkippedRange, DueOccurrences, FireItem, MissedRange, NeededOccurrence};
-pub use resolution::LostRunOutcome;
+pub use items::{AssignItem, DueOccurrences, FireItem, NeededOccurrence};
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
 use crate::access::Principal;
@@ -19,8 +17,10 @@ use crate::codec::EncodedItem;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
-use crate::problem::{ProblemId, Report};
-use crate::run::RunResult;
+use crate::ledger::MissedRange;
+use crate::problem::ProblemId;
+use crate::report::Report;
+use crate::run::{LostRunOutcome, RunResult};
 use crate::schedule::Schedule;
 use crate::session::{HeldAttemptAction, JournalPosition};
 use crate::task::{NextRun, Policy, TaskSpec, TaskState};
@@ -242,6 +242,11 @@ pub enum Command {
         bound: AttemptToken,
         /// Time since the last contact in milliseconds, by the monotonic clocks of leaders that had a quorum.
         silent_ms: u64,
+    },
+    /// Takes back all runs of a session at once, in a restored backup: its worker belongs to the old cluster.
+    SessionAbandon {
+        /// Session to end.
+        session: SessionId,
     },
     /// Takes back the runs of a worker that has left, and ends its session unless some of them survive the worker.
     SessionClose {
@@ -521,6 +526,7 @@ impl Command {
             | Command::Expand { .. }
             | Command::Release { .. }
             | Command::SessionExpire { .. }
+            | Command::SessionAbandon { .. }
             | Command::Retain { .. }
             | Command::SearchedAgain { .. }
             | Command::SetZoneData { .. }

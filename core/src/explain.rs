@@ -7,10 +7,12 @@ use crate::command::{SpoolAction, SpoolOp};
 use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, SessionId, TaskId};
+use crate::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::rate::StartLog;
+use crate::reason::RunReason;
 use crate::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
-use crate::run::{AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
+use crate::run::{AttemptEnd, Run, RunOrigin, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 use crate::tables::{
@@ -270,53 +272,7 @@ fn explain_history(
     let (from, to) = Key::ledger_range(id, 0);
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_ITEMS_MAX)? {
         let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
-        lines.push(match line.fact {
-            LedgerLineContent::Missed {
-                first,
-                count: 1,
-                reason,
-                ..
-            } => format!("The occurrence at {first} did not run: {reason}."),
-            LedgerLineContent::Missed {
-                first,
-                last,
-                count,
-                reason,
-            } => format!("{count} occurrences from {first} to {last} did not run: {reason}."),
-            LedgerLineContent::Skipped { scheduled_at, reason } => {
-                format!("The occurrence at {scheduled_at} was skipped: {reason}.")
-            }
-            LedgerLineContent::Closed {
-                first,
-                count: 1,
-                calendar,
-                ..
-            } => format!("The occurrence at {first} was skipped: calendar {calendar:?} closes that time."),
-            LedgerLineContent::Closed {
-                first,
-                last,
-                count,
-                calendar,
-            } => format!(
-                "{count} occurrences from {first} to {last} were skipped: calendar {calendar:?} closes those times."
-            ),
-            LedgerLineContent::StaleReport {
-                run, worker, verdict, ..
-            } => format!(
-                "Worker {worker} reported {verdict} for run {run} after the attempt had been given up. It may have overlapped with a later attempt."
-            ),
-            LedgerLineContent::Resolved {
-                run,
-                resolution,
-                principal,
-            } if principal.is_empty() => format!("Lost run {run} was resolved as {resolution}."),
-            LedgerLineContent::Resolved {
-                run,
-                resolution,
-                principal,
-            } => format!("Lost run {run} was resolved as {resolution} by {principal}."),
-            LedgerLineContent::DrainFailed { reason } => format!("A spooled operation failed: {reason}."),
-        });
+        lines.push(explain_ledger_line(line.fact));
     }
     let (finished, failed) = (status.finished, status.failed);
     if finished + failed > 0 {
@@ -326,6 +282,33 @@ fn explain_history(
         lines.extend(explain_run(view, failed)?.unwrap_or_default());
     }
     Ok(())
+}
+
+fn explain_ledger_line(fact: LedgerLineContent) -> String {
+    use LedgerLineContent::*;
+    let occurrences = |first, last, count| match count {
+        1 => format!("The occurrence at {first}"),
+        _ => format!("{count} occurrences from {first} to {last}"),
+    };
+    match fact {
+        Missed(range) => {
+            format!("{} did not run: {}.", occurrences(range.first, range.last, range.count), range.explanation())
+        }
+        Skipped { scheduled_at, reason } => format!("The occurrence at {scheduled_at} was skipped: {reason}."),
+        Closed(CalendarSkippedRange { first, last, count, calendar }) => {
+            let (verb, times) = if count == 1 { ("was", "that time") } else { ("were", "those times") };
+            format!("{} {verb} skipped: calendar {calendar:?} closes {times}.", occurrences(first, last, count))
+        }
+        StaleReport { run, worker, verdict, .. } => format!(
+            "Worker {worker} reported {} for run {run} after the attempt had been given up. It may have overlapped with a later attempt.",
+            verdict.as_str()
+        ),
+        Resolved { run, resolution, principal } => {
+            let by = if principal.is_empty() { "" } else { " by " };
+            format!("Lost run {run} was resolved as {}{by}{principal}.", resolution.as_str())
+        }
+        DrainFailed(failure) => format!("A spooled operation failed: {failure}."),
+    }
 }
 
 /// Returns the newest run that has ended or was lost, unless it finished, or is among the live ones.
@@ -364,7 +347,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     let because = |text: &str| {
         if text.is_empty() { String::new() } else { format!(" ({text})") }
     };
-    let reason = because(&run.reason);
+    let reason = because(&run.reason.to_string());
     match run.state {
         RunState::Pending(Ready) if run.is_parent() => {
             lines.push("It is about to get a child on each worker.".to_owned())
@@ -375,7 +358,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
             explain_children(view, &run, &mut lines)?;
         }
         RunState::Pending(Absent { until }) => {
-            let why = find_worker_absence(view, &run)?.map(|absence| absence.reason);
+            let why = find_worker_absence(view, &run)?.map(|absence| absence.to_string());
             lines.push(format!("It waits for its worker until {until}{}.", because(&why.unwrap_or_default())));
         }
         RunState::Pending(Ready) => {
@@ -454,7 +437,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
 fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     let children = parent.children.unwrap_or_default();
     if !parent.state.is_terminal() {
-        lines.push(format!("So far, {}.", children.summary()));
+        lines.push(format!("So far, {children}."));
     }
     let limit = lines.len() + DESCRIBED_ITEMS_MAX;
     for number in children.numbers() {
@@ -467,8 +450,8 @@ fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> 
             break;
         }
         let reason = match (child.state, find_worker_absence(view, &child)?) {
-            (RunState::Pending(Absent { .. }), Some(absence)) => absence.reason,
-            _ => child.reason.clone(),
+            (RunState::Pending(Absent { .. }), Some(absence)) => absence.to_string(),
+            _ => child.reason.to_string(),
         };
         let (worker, state) = (child.required_worker().unwrap_or_default(), child.state.as_str());
         let separator = if reason.is_empty() { "" } else { ": " };
@@ -488,7 +471,7 @@ fn explain_ended_run(run: &Run, lines: &mut Vec<String>) {
     } else {
         lines.push("It was never assigned to a worker.".to_owned());
     }
-    if !run.reason.is_empty() {
+    if run.reason != RunReason::None {
         lines.push(format!("Reason: {}.", run.reason));
     }
     explain_failure(run, lines);
@@ -500,7 +483,7 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
     if last != Some(&AttemptEnd::Failure) {
         return;
     }
-    if let Some(code) = run.exit_code.filter(|code| !run.reason.contains(&code.to_string())) {
+    if let Some(code) = run.exit_code.filter(|code| !run.reason.to_string().contains(&code.to_string())) {
         lines.push(format!("Its last attempt ended with code {code}."));
     }
     let output = String::from_utf8_lossy(&run.output_tail);

@@ -5,6 +5,7 @@ use crate::error::StorageFault;
 use crate::ids::SessionId;
 use crate::limits;
 use crate::plan::WorkerRequirements;
+use crate::reason::{AbsenceKind, WorkerAbsence};
 use crate::run::Run;
 use crate::session::{AbsentWorker, DrainedWorker, Session};
 use crate::tables::{Key, Table, View, decode_record, decode_session, read_record};
@@ -14,15 +15,6 @@ use std::collections::BTreeSet;
 /// Maximum number of sessions, and of absent workers, to read.
 const WORKERS_READ_MAX: usize = 100_000;
 
-/// Why the worker of a child cannot take it.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct WorkerAbsence {
-    /// Explanation for operators.
-    pub reason: String,
-    /// Whether the child is skipped. Otherwise it waits for the worker, and then fails.
-    pub skips_child: bool,
-}
-
 /// Returns why the worker of a child cannot take it. Returns `None` if it can, or if the run is no child.
 ///
 /// # Errors
@@ -31,16 +23,18 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
     let Some(worker) = run.required_worker() else {
         return Ok(None);
     };
-    let absence = |what: &str, is_intended: bool| {
+    let absence = |kind| {
+        let is_intended = matches!(kind, AbsenceKind::Drained | AbsenceKind::Left);
         Ok(Some(WorkerAbsence {
-            reason: format!("worker {worker} {what}"),
+            worker: worker.to_owned(),
+            kind,
             // A skip must not hide a failed or lost attempt.
             skips_child: is_intended && run.tries + run.losses == run.tries_before.unwrap_or(0),
         }))
     };
-    let absent_since = |since: Timestamp| absence(&format!("has not been connected since {since}"), false);
+    let absent_since = |since: Timestamp| absence(AbsenceKind::Disconnected(since));
     if read_record::<DrainedWorker>(view, &Key::Drained(worker), Kind::Drained)?.is_some() {
-        return absence("is drained", true);
+        return absence(AbsenceKind::Drained);
     }
     let session: Option<Session> = match read_record(view, &Key::Worker(worker), Kind::WorkerEntry)? {
         Some(id) => read_record(view, &Key::Session(id), Kind::Session)?,
@@ -49,14 +43,14 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
     let Some(session) = session else {
         return match read_record::<AbsentWorker>(view, &Key::Absent(worker), Kind::Absent)? {
             Some(absent) => absent_since(absent.since),
-            None => absence("has left the cluster", true),
+            None => absence(AbsenceKind::Left),
         };
     };
     match session.silence {
         Some(silence) => absent_since(silence.since),
-        None if session.closing => absence("has stopped", false),
+        None if session.closing => absence(AbsenceKind::Stopped),
         None if WorkerRequirements::from_run(run).allows_session(&session) => Ok(None),
-        None => absence("no longer matches the task", false),
+        None => absence(AbsenceKind::Mismatch),
     }
 }
 

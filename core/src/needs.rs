@@ -13,6 +13,7 @@ use crate::error::StorageFault;
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
 use crate::outcomes::outcome_at;
+use crate::reason::{NeedProgress, NeedSummary};
 use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
@@ -224,19 +225,15 @@ impl NeedState<'_> {
         self.is_forgotten || self.run.as_ref().is_some_and(|run| run.state == RunState::Finished)
     }
 
-    /// Describes the need, to follow the words "it needs".
-    pub(crate) fn describe(&self) -> String {
-        let name = self.name;
-        match (&self.status, &self.run, self.need.at) {
-            (None, ..) => format!("task {name}, which was dequeued"),
-            (_, Some(run), _) => {
-                let since = run.ended_at.map(|at| format!(" since {at}")).unwrap_or_default();
-                format!("{name}:{}, which is {}{since}", run.id.number, run.state.as_str())
-            }
-            (_, None, Some(at)) if self.is_forgotten => format!("the occurrence of {name} at {at}, which has finished"),
-            (_, None, Some(at)) => format!("the occurrence of {name} at {at}, which has no run"),
-            (_, None, None) => format!("an occurrence of {name} at or before its time, of which none is known"),
-        }
+    pub(crate) fn summary(&self) -> NeedSummary {
+        let progress = match (&self.status, &self.run, self.need.at) {
+            (None, ..) => NeedProgress::Dequeued,
+            (_, Some(run), _) => NeedProgress::Run { number: run.id.number, state: run.state, ended_at: run.ended_at },
+            (_, None, Some(at)) if self.is_forgotten => NeedProgress::Finished(at),
+            (_, None, Some(at)) => NeedProgress::NoRun(at),
+            (_, None, None) => NeedProgress::NoOccurrence,
+        };
+        NeedSummary(self.name.to_owned(), progress)
     }
 
     /// Returns the commands that repair a need which time alone does not meet.
@@ -267,12 +264,6 @@ impl NeedState<'_> {
     }
 }
 
-/// Describes the needs that are not met, to follow the words "it needs".
-pub(crate) fn describe_unmet(states: &[NeedState<'_>]) -> String {
-    let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::describe);
-    unmet.reduce(|all, next| format!("{all}, and {next}")).unwrap_or_else(|| "runs that finished too late".to_owned())
-}
-
 /// Adds the needs of a run that waits for them, their repairs, and the end of the wait.
 pub(crate) fn explain_wait(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
     let status = read_record::<TaskStatus>(view, &Key::Status(run.id.task), Kind::TaskStatus)?;
@@ -280,7 +271,7 @@ pub(crate) fn explain_wait(view: &impl View, run: &Run, lines: &mut Vec<String>)
         return Ok(());
     };
     let states = read_need_states(view, run, &status)?;
-    lines.extend(states.iter().map(|state| format!("It needs {}.", state.describe())));
+    lines.extend(states.iter().map(|state| format!("It needs {}.", state.summary())));
     if let RunState::Pending(Needing { until }) = run.state {
         let until = match status.next {
             NextRun::At(next) if run.waits_until_next_occurrence() && status.pause.is_none() => until.min(next),

@@ -3,7 +3,9 @@
 //! A command that causes a notification stores it in the same step, so it is not lost when the leader changes. The leader sends it, and deletes
 //! it when the receiver has accepted it. After a change of the leader it can be sent again, with the same id.
 
-use crate::problem::{Problem, ProblemId, Report};
+use crate::problem::{Problem, ProblemId};
+use crate::reason::RunReason;
+use crate::report::Report;
 use crate::run::RunState;
 use crate::task::NotifyTarget;
 use crate::time::Timestamp;
@@ -41,7 +43,7 @@ pub enum Event {
         /// Final state.
         state: RunState,
         /// Explanation of the state.
-        reason: String,
+        reason: RunReason,
         /// Exit code of the newest attempt.
         exit_code: Option<i32>,
         /// Number of attempts.

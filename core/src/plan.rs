@@ -4,10 +4,12 @@ mod demands;
 
 pub use demands::WorkerRequirements;
 
-use crate::command::{CalendarSkippedRange, DueOccurrences, FireItem, MissedRange};
+use crate::command::{DueOccurrences, FireItem};
 use crate::error::Rejection;
 use crate::ids::TaskId;
+use crate::ledger::{CalendarSkippedRange, MissedRange};
 use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, MISSED_THRESHOLD_MS, RUNS_PER_TASK_FIRING_MAX};
+use crate::reason::NoRunReason;
 use crate::schedule::{
     Calendars, Interval, NextOccurrence, Occurrences, Schedule, format_approx_duration, format_duration,
 };
@@ -139,11 +141,7 @@ pub fn next_run_after_clock_reset(
 
 /// Returns the occurrences that a pause suppressed, from the task's cursor to now. One-shot tasks have none: they run after the pause.
 pub fn missed_during_pause(status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<MissedRange> {
-    let reason = match status.pause.as_ref()?.note.as_str() {
-        "" => "paused".to_owned(),
-        note => format!("paused: {note}"),
-    };
-    missed_before(status, due, now, &reason)
+    missed_before(status, due, now, NoRunReason::Paused(status.pause.as_ref()?.note.clone()))
 }
 
 /// Whether a change of bounds or name keeps the task's due cursor, because `new` has that occurrence too.
@@ -171,7 +169,7 @@ pub fn due_before_reschedule(
     let to = now.plus_millis(i64::from(next != NextRun::At(now)));
     let range = match status.pause {
         Some(_) => missed_during_pause(status, old, to),
-        None => missed_before(status, old, to, "the schedule was changed before it could start"),
+        None => missed_before(status, old, to, NoRunReason::Rescheduled),
     };
     let handled = status.occurrences;
     range.map(|range| DueOccurrences { range, handled })
@@ -179,7 +177,12 @@ pub fn due_before_reschedule(
 
 /// Returns the occurrences from the cursor of a recurring task to before `to`. Those of a task with a count are counted to the end of the
 /// search budget, because they use the count up. A task in the spool has none yet.
-fn missed_before(status: &TaskStatus, due: &Occurrences<'_>, to: Timestamp, reason: &str) -> Option<MissedRange> {
+fn missed_before(
+    status: &TaskStatus,
+    due: &Occurrences<'_>,
+    to: Timestamp,
+    reason: NoRunReason,
+) -> Option<MissedRange> {
     if status.kind != ScheduleKind::Periodic || status.state == TaskState::Spooled {
         return None;
     }
@@ -196,12 +199,7 @@ fn missed_before(status: &TaskStatus, due: &Occurrences<'_>, to: Timestamp, reas
         (last, count) = (at, count + 1);
     }
     let all = last >= newest || Some(count) == left;
-    Some(MissedRange {
-        first,
-        last: if all { last } else { newest },
-        count,
-        reason: format!("{}{reason}", incomplete_count_prefix(all)),
-    })
+    Some(MissedRange { first, last: if all { last } else { newest }, count, is_count_exact: all, reason })
 }
 
 /// Returns when a task runs next. For a paused one that is after the end of the pause, or never if only an operator ends it.
@@ -292,10 +290,6 @@ fn limit_to_count(status: &TaskStatus, due: &mut Occurrences<'_>, cursor: Timest
     after_now
 }
 
-fn incomplete_count_prefix(all: bool) -> &'static str {
-    if all { "" } else { "at least this many; " }
-}
-
 fn fire_item_without_runs(
     id: TaskId,
     status: &TaskStatus,
@@ -383,43 +377,34 @@ pub fn plan_single_occurrence(
             item.closed = Some(CalendarSkippedRange { first: cursor, last: cursor, count: 1, calendar });
             return Some(item);
         }
-        Some(calendar) => Some(format!("calendar {calendar:?} closes that time")),
+        Some(calendar) => Some(NoRunReason::Closed(calendar)),
         None => reason_not_to_run(status, cursor, now),
     };
     match missed {
         None => item.runs.push(cursor),
-        Some(reason) => {
-            item.missed = Some(MissedRange { first: cursor, last: cursor, count: 1, reason });
-        }
+        Some(reason) => item.missed = Some(MissedRange::single(cursor, reason)),
     }
     Some(item)
 }
 
 /// Returns why a due occurrence does not run, as far as this does not depend on other occurrences.
-fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Option<String> {
+fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Option<NoRunReason> {
     // A follower ends after the runs that it still has to follow.
     let has_runs_to_follow = status.kind == ScheduleKind::Chained && !status.to_follow.is_empty();
     if let Some(reason) = status.fail_reason.as_ref().filter(|_| !has_runs_to_follow) {
         return Some(reason.clone());
     }
     if let Some(expires) = status.bounds.expires.filter(|expires| *expires < now) {
-        return Some(format!("expired: it had to start by {expires}"));
+        return Some(NoRunReason::Expired(expires));
     }
     let policy = &status.policy;
     let late_ms = now.millis_since(at);
     if late_ms < MISSED_THRESHOLD_MS {
         return None;
     }
-    let late = format_approx_duration(late_ms.unsigned_abs());
-    if policy.missed == MissedRunPolicy::Skip {
-        return Some(format!("{late} late, and the missed-run policy is skip"));
-    }
-    let in_grace = u64::try_from(late_ms).is_ok_and(|late| late <= policy.late_ms_max());
-    if in_grace {
-        None
-    } else {
-        Some(format!("{late} late, more than the grace period of {}", format_duration(policy.late_ms_max())))
-    }
+    let late_ms = late_ms.unsigned_abs();
+    let grace_ms = (policy.missed != MissedRunPolicy::Skip).then(|| policy.late_ms_max());
+    grace_ms.is_none_or(|grace_ms| late_ms > grace_ms).then_some(NoRunReason::Late { late_ms, grace_ms })
 }
 
 /// Skips the due occurrences within one closed time.
@@ -481,7 +466,8 @@ fn plan_open_range(
             first: cursor,
             last: missed.last,
             count: count.max(1),
-            reason: format!("{}{}", incomplete_count_prefix(all), missed.reason),
+            is_count_exact: all,
+            reason: missed.reason,
         }
     });
     Some(item)
@@ -501,7 +487,7 @@ struct MissedOccurrences {
     last: Timestamp,
     /// End of the range, exclusive.
     to: Timestamp,
-    reason: &'static str,
+    reason: NoRunReason,
 }
 
 fn decide_overdue_occurrences(
@@ -522,11 +508,8 @@ fn decide_overdue_occurrences(
     let mut missed = last.map(|last| MissedOccurrences { last, to: missed_to, reason });
     if runs.is_empty() && missed.is_none() {
         // New zone data or a new release changed the schedule since the cursor was computed: the cursor is no longer an occurrence.
-        missed = Some(MissedOccurrences {
-            last: cursor,
-            to: cursor.plus_millis(1),
-            reason: "the schedule has changed and no longer includes it",
-        });
+        missed =
+            Some(MissedOccurrences { last: cursor, to: cursor.plus_millis(1), reason: NoRunReason::NoLongerScheduled });
     }
     runs.truncate(RUNS_PER_TASK_FIRING_MAX);
     let last = runs.last().copied().or(missed.as_ref().map(|missed| missed.last));
@@ -540,17 +523,17 @@ fn select_late_runs(
     cursor: Timestamp,
     fresh_from: Timestamp,
     now: Timestamp,
-) -> (Vec<Timestamp>, &'static str) {
+) -> (Vec<Timestamp>, NoRunReason) {
     let grace = i64::try_from(policy.late_ms_max()).unwrap_or(i64::MAX);
     let in_grace_from = now.plus_millis(-grace).max(cursor);
-    let (want, reason) = match policy.missed {
-        MissedRunPolicy::Skip => (0, "the missed-run policy is skip"),
+    let want = match policy.missed {
+        MissedRunPolicy::Skip => 0,
         MissedRunPolicy::Latest => {
             let newest = due.latest_allowed_by_calendars_in(cursor, fresh_from).unwrap_or(cursor);
             let fresh = matches!(due.next_allowed_by_calendars(newest), NextOccurrence::At(at) if at <= now);
-            (u32::from(!fresh), "the missed-run policy is latest, and a later one was due")
+            u32::from(!fresh)
         }
-        MissedRunPolicy::All { max } => (max.min(CATCH_UP_MAX), "more were due than the missed-run policy runs"),
+        MissedRunPolicy::All { max } => max.min(CATCH_UP_MAX),
     };
     let mut runs: Vec<Timestamp> = Vec::new();
     let mut to = fresh_from;
@@ -565,9 +548,9 @@ fn select_late_runs(
     }
     runs.reverse();
     if want > 0 && runs.len() < want as usize {
-        return (runs, "later than the grace period");
+        return (runs, NoRunReason::BeyondGrace);
     }
-    (runs, reason)
+    (runs, NoRunReason::MissedPolicy(policy.missed))
 }
 
 #[cfg(test)]

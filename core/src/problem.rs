@@ -7,12 +7,11 @@ use crate::channel::{Channel, default_channels};
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
-use crate::ids::{RunId, TaskId};
-use crate::queue::display_name;
+use crate::ids::TaskId;
+use crate::report::Report;
 use crate::session::ACTION_KIND_QUEUE_PREFIX;
 use crate::tables::{Key, Table, View, decode_record, read_record};
-use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, Task, TaskStatus};
-use crate::text::{is_safe_to_display, strip_escape_sequences};
+use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -24,9 +23,6 @@ const REMINDER_INTERVAL_MS: i64 = 24 * HOUR_MS;
 /// trickle of failures would hide a flood.
 const GROWTH_REPORTS_MIN: u64 = 16;
 const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
-/// Output in a report: enough for the end of a stack trace, and half of what the strictest chat accepts.
-const OUTPUT_BYTES_MAX: usize = 1000;
-const OUTPUT_LINES_MAX: usize = 10;
 
 /// The kinds of problems, worst first. The numbers are part of the disk format.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -136,63 +132,6 @@ impl TaskStatus {
         let queue = self.queue.as_deref().filter(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
         queue.or((!self.is_named).then_some("")).filter(|_| self.kind == ScheduleKind::OneShot)
     }
-}
-
-/// What has happened, for people. It is complete without the task and the run, which may be deleted before it is read.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Report {
-    /// The task, queue or receiver in words; empty for an alarm.
-    pub name: String,
-    /// Text that follows the name. Its instants are in RFC 3339.
-    pub text: String,
-    /// What to do.
-    pub advice: String,
-    /// Last lines of the run's output.
-    pub output: String,
-    /// Task.
-    pub task: Option<TaskId>,
-    /// Run.
-    pub run: Option<RunId>,
-    /// First and last missed occurrence, if a backfill can make up for them.
-    pub missed: Option<(Timestamp, Timestamp)>,
-}
-
-impl Report {
-    /// Returns a report about a task.
-    ///
-    /// # Errors
-    /// The tables cannot be read.
-    pub fn for_task(view: &impl View, id: TaskId, text: String) -> Result<Self, StorageFault> {
-        let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
-        let (title, name) = task.map(|task| (task.spec.job_title(), task.spec.name)).unwrap_or_default();
-        let name = display_name(name.as_deref(), title.as_deref(), id);
-        Ok(Self { name, text, task: Some(id), ..Self::default() })
-    }
-
-    /// Returns name and text.
-    pub fn sentence(&self) -> String {
-        format!("{} {}", self.name, self.text).trim_start().to_owned()
-    }
-
-    /// Returns the report that closes the problem of this one.
-    #[must_use]
-    pub fn into_closing(self, text: String) -> Self {
-        Self { name: self.name, text, task: self.task, ..Self::default() }
-    }
-}
-
-/// Returns the last lines of an output, as a terminal would show them, without colours.
-pub(crate) fn last_lines(output: &[u8]) -> String {
-    let output = output.trim_ascii_end();
-    let text = String::from_utf8_lossy(&output[output.len().saturating_sub(OUTPUT_BYTES_MAX)..]);
-    let clean = |line: &str| {
-        strip_escape_sequences(line.rsplit('\r').next().unwrap_or_default())
-            .chars()
-            .filter(|c| *c == '\t' || is_safe_to_display(*c))
-            .collect::<String>()
-    };
-    let lines: Vec<String> = text.lines().map(clean).filter(|line| !line.trim().is_empty()).collect();
-    lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n")
 }
 
 /// An open problem.
@@ -335,24 +274,4 @@ pub fn find_receivers(
         receivers.extend(default_channels(view, namespace)?.into_iter().map(NotifyTarget::Channel));
     }
     Ok(receivers)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn last_lines_are_plain_and_bounded() {
-        for (output, expected) in [
-            ("", ""),
-            ("a\r\n\n\tb\r\n\n", "a\n\tb"),
-            ("10 %\r50 %\rdisk full\n", "disk full"),
-            ("\u{1b}[1;31mred\u{1b}[0m \u{7}\u{202e}x\u{1b}", "red x"),
-            ("\u{1b}]0;title\u{7}ä [b]", "ä [b]"),
-            ("0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n10", "1\n2\n3\n4\n5\n6\n7\n8\n9\n10"),
-        ] {
-            assert_eq!(last_lines(output.as_bytes()), expected);
-        }
-        assert_eq!(last_lines(&[b'x'; 5000]).len(), OUTPUT_BYTES_MAX);
-    }
 }

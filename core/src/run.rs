@@ -2,13 +2,14 @@
 
 mod state;
 
-pub use state::{RunState, WaitReason};
+pub use state::{LostRunOutcome, RunState, WaitReason};
 
 use crate::children::{Child, Children};
 use crate::hash::identity_hash;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, TaskId};
 use crate::limits;
 use crate::rate::Rate;
+use crate::reason::{RunReason, StopReason};
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -264,8 +265,8 @@ pub struct Run {
     pub inputs: Vec<(String, Vec<u8>)>,
     /// Current state.
     pub state: RunState,
-    /// State in which the run ends once its worker has stopped it.
-    pub stopping: Option<RunState>,
+    /// Why the cluster has asked the worker to stop the run, until the worker has done so.
+    pub stopping: Option<StopReason>,
     /// Whether the run is ready without group capacity, because no worker could take it. Its assignment needs capacity.
     pub has_left_group: bool,
     /// Number of tries.
@@ -290,8 +291,8 @@ pub struct Run {
     pub ended_at: Option<Timestamp>,
     /// Exit code of the newest attempt; absent until it is reported.
     pub exit_code: Option<i32>,
-    /// Explanation of the state, for operators.
-    pub reason: String,
+    /// Why the run is in its state.
+    pub reason: RunReason,
     /// End of the output of the newest attempt; empty until it is reported.
     #[serde(with = "serde_bytes")]
     pub output_tail: Vec<u8>,
@@ -350,7 +351,7 @@ impl Run {
             ran_ms: None,
             ended_at: None,
             exit_code: None,
-            reason: String::new(),
+            reason: RunReason::None,
             output_tail: Vec::new(),
             stale_reports: 0,
             snoozes: 0,
@@ -531,74 +532,6 @@ impl Run {
         }
         identity_hash(&bytes).clamp(1, PARENT_CLASS - 1)
     }
-}
-
-/// A ledger line: an occurrence that got no run, or an event after the regular end of a run.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct LedgerLine {
-    /// Leader time at which it was written.
-    pub at: Timestamp,
-    /// Content.
-    pub fact: LedgerLineContent,
-}
-
-/// Content of a [`LedgerLine`].
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum LedgerLineContent {
-    /// Occurrences that were later than the grace period, or dropped by the missed-run policy.
-    Missed {
-        /// First occurrence.
-        first: Timestamp,
-        /// Last occurrence.
-        last: Timestamp,
-        /// Number of occurrences.
-        count: u64,
-        /// Reason.
-        reason: String,
-    },
-    /// An occurrence that was skipped on purpose.
-    Skipped {
-        /// Due time.
-        scheduled_at: Timestamp,
-        /// Reason.
-        reason: String,
-    },
-    /// A spooled operation that failed.
-    DrainFailed {
-        /// Reason.
-        reason: String,
-    },
-    /// Consecutive occurrences skipped because of a calendar. The line is extended while they continue.
-    Closed {
-        /// First occurrence.
-        first: Timestamp,
-        /// Last occurrence.
-        last: Timestamp,
-        /// Number of occurrences.
-        count: u64,
-        /// Name of the calendar.
-        calendar: String,
-    },
-    /// A report of an attempt that had been given up. It may have overlapped with a later attempt.
-    StaleReport {
-        /// Run.
-        run: RunId,
-        /// Attempt.
-        token: AttemptToken,
-        /// Name of the reporting worker.
-        worker: String,
-        /// Reported verdict, see [`Verdict::as_str`].
-        verdict: String,
-    },
-    /// A lost run whose outcome an operator set.
-    Resolved {
-        /// Run.
-        run: RunId,
-        /// Outcome, see [`crate::command::LostRunOutcome::as_str`].
-        resolution: String,
-        /// The operator.
-        principal: String,
-    },
 }
 
 impl Verdict {

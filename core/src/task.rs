@@ -21,6 +21,7 @@ pub use status::{CurrentRun, Pause, RetentionCursor, RunOutcome};
 
 use crate::hash::splitmix64_finalize;
 use crate::ids::{RunId, TaskId};
+use crate::reason::NoRunReason;
 use crate::schedule::{Bounds, RequiredOutcome, Schedule};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -357,7 +358,7 @@ pub struct TaskStatus {
     /// How they must end.
     pub waits_on: RequiredOutcome,
     /// Why it fails without a run when it is due: a task that it waited for ended in the wrong way.
-    pub fail_reason: Option<String>,
+    pub fail_reason: Option<NoRunReason>,
     /// Numbers of the ended runs that it still has to follow, oldest first ([`crate::follow::FollowedRun`]).
     pub to_follow: Range<u64>,
     /// Whether it ends because it has lost the tasks that it followed, not because their schedules are over.

@@ -176,8 +176,12 @@ fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
         for Problem { id, report, since, .. } in
             Problem::scan(&view, Key::problems_range(kind as u8, None), PROBLEM_SERIES_MAX).or_stop()
         {
-            let labels =
-                vec![label.clone(), ("problem", id.to_string()), ("namespace", id.namespace), ("name", report.name)];
+            let labels = vec![
+                label.clone(),
+                ("problem", id.to_string()),
+                ("namespace", id.namespace),
+                ("name", report.subject()),
+            ];
             open.push((labels, since.as_millis() as f64 / 1000.0));
         }
         counts.push((vec![label], count));

@@ -175,12 +175,8 @@ fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), Restore
     let skipped_ids = (u64::try_from(age_ms / 1000).unwrap_or(0) + CLOCK_LAG_SECONDS_MAX) * IDS_PER_SECOND_MAX;
     tables.apply(Command::Restored { message, skipped_ids })?;
     let sessions = state::sessions(&group.state.view())?;
-    for (session, record) in sessions {
-        let bound = record.bound;
-        while matches!(
-            tables.apply(Command::SessionExpire { session, bound, silent_ms: u64::MAX })?,
-            Reply::Count { more: true, .. }
-        ) {}
+    for (session, _) in sessions {
+        while matches!(tables.apply(Command::SessionAbandon { session })?, Reply::Count { more: true, .. }) {}
     }
     Ok(())
 }

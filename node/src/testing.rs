@@ -2,8 +2,10 @@
 
 use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Secret};
 use sched_core::codec::{Kind, encode};
-use sched_core::command::{Command, CommandWithOrigin, FireItem, MissedRange, Reply};
+use sched_core::command::{Command, CommandWithOrigin, FireItem, Reply};
 use sched_core::ids::TaskId;
+use sched_core::ledger::MissedRange;
+use sched_core::reason::NoRunReason;
 use sched_core::tables::{Change, Key, MemTables};
 use sched_core::task::{NextRun, Policy, TaskSpec};
 use sched_core::{NodeId, Timestamp};
@@ -43,7 +45,13 @@ pub(crate) fn fire_item(task: TaskId, due: Timestamp, next: NextRun) -> FireItem
 pub(crate) fn miss_command(task: TaskId, due: Timestamp) -> Command {
     fire_command(vec![FireItem {
         runs: Vec::new(),
-        missed: Some(MissedRange { first: due, last: due, count: 1, reason: "late".into() }),
+        missed: Some(MissedRange {
+            first: due,
+            last: due,
+            count: 1,
+            is_count_exact: true,
+            reason: NoRunReason::BeyondGrace,
+        }),
         ..fire_item(task, due, NextRun::Never)
     }])
 }

@@ -8,8 +8,10 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
+use crate::ledger::MissedRange;
 use crate::limits;
 use crate::needs::needing_tasks;
+use crate::reason::NoRunReason;
 use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, Table, View, decode_trailing_task_id};
@@ -53,10 +55,10 @@ impl<V: View> ApplyContext<'_, V> {
             }
             has_runs_to_follow |= !parent_status.state.is_ended();
             if let Some(problem) = parent_fail_reason(id, &parent_status, on) {
-                return Err(invalid(problem).into());
+                return Err(invalid(problem.to_string()).into());
             }
             if parent_status.dependents >= limits::DEPENDENTS_MAX {
-                return Err(invalid(too_many_dependents_message(parent)).into());
+                return Err(invalid(NoRunReason::UpstreamFull(id).to_string()).into());
             }
             if !status.waits_for.contains(&id) {
                 status.waits_for.push(id);
@@ -73,17 +75,17 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn wait_for_parents(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         for parent in std::mem::take(&mut status.waits_for) {
             let Some(old) = self.find_status(parent)? else {
-                status.fail_reason = Some(format!("task {parent} no longer exists"));
+                status.fail_reason = Some(NoRunReason::UpstreamDeleted(parent));
                 continue;
             };
             if let Some(problem) = parent_fail_reason(parent, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
             } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
                 // It was changed while this one was in the spool.
-                status.fail_reason = Some(format!("task {parent} runs only once"));
+                status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(parent));
             } else if old.dependents >= limits::DEPENDENTS_MAX {
                 // Tasks in the spool were not counted when this one was submitted.
-                status.fail_reason = Some(too_many_dependents_message(parent));
+                status.fail_reason = Some(NoRunReason::UpstreamFull(parent));
             } else if !old.has_final_outcome() {
                 status.waits_for.push(parent);
                 self.put_key(&Key::Dependent(parent, id));
@@ -101,9 +103,9 @@ impl<V: View> ApplyContext<'_, V> {
         }
         if let Some(reason) = status.fail_reason.clone() {
             status.is_orphan = true;
-            self.record_not_followed(id, status, (self.now(), self.now()), 1, reason)?;
+            self.record_not_followed(id, status, MissedRange::single(self.now(), reason))?;
         } else if status.waits_for.is_empty() {
-            status.fail_reason = Some("all tasks that it follows have ended".to_owned());
+            status.fail_reason = Some(NoRunReason::AllUpstreamEnded);
         }
         self.make_due_if_done_waiting(id, status)?;
         self.make_due_for_run_to_follow(id, status)
@@ -183,10 +185,10 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn release_dependents(&mut self, parent: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
         let input = self.input_from_ended_task(parent, ended)?;
         let is_dequeued = ended.state == TaskState::Terminated;
-        let (name, state) = (&self.name_or_id(parent)?, ended.state.as_str());
+        let name = &self.name_or_id(parent)?;
         // A follower is meant to end with the schedule of its parent. Any other end is a surprise for its owner.
         let is_lost = is_dequeued || ended.is_orphan;
-        let reason = format!("task {name}, which it follows, is {state}");
+        let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
         for child in self.dependents(parent)? {
             let old = self.dependent_status(child)?;
             let mut new = old.clone();
@@ -199,7 +201,7 @@ impl<V: View> ApplyContext<'_, V> {
             new.waits_for.retain(|id| *id != parent);
             if is_lost {
                 new.is_orphan = new.waits_for.is_empty();
-                self.record_not_followed(child, &mut new, (self.now(), self.now()), 1, reason.clone())?;
+                self.record_not_followed(child, &mut new, MissedRange::single(self.now(), reason.clone()))?;
             }
             if new.waits_for.is_empty() {
                 // Runs that it still has to follow come first; it ends after the last of them.
@@ -251,8 +253,7 @@ impl<V: View> ApplyContext<'_, V> {
                     self.add_run_to_follow(child, &mut new, run, &input)?;
                 }
                 ScheduleKind::Chained => {
-                    let (ended_as, wanted) = (run.state.as_str(), old.waits_on.as_str());
-                    let reason = format!("run {} ended {ended_as}, expected {wanted}", run.id);
+                    let reason = NoRunReason::UpstreamRunOutcome(run.id, run.state, old.waits_on);
                     let day = run.origin.is_backfill().then(|| run.occurrence_time());
                     self.record_skipped(child, &mut new, day.unwrap_or(self.now()), reason);
                 }
@@ -323,21 +324,12 @@ fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
     spec.name.clone().map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
 }
 
-fn too_many_dependents_message(parent: impl std::fmt::Display) -> String {
-    let most = limits::DEPENDENTS_MAX;
-    format!("task {parent} already has {most} waiting tasks, which is the maximum")
-}
-
 /// Returns why waiting for a task is useless, if it has ended.
-fn parent_fail_reason(parent: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<String> {
+fn parent_fail_reason(parent: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<NoRunReason> {
     if status.has_final_outcome() { outcome_fail_reason(parent, status.state, on) } else { None }
 }
 
-fn outcome_fail_reason(parent: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<String> {
-    let (wanted, ended_as) = (on.as_str(), ended.as_str());
-    match ended {
-        TaskState::Terminated => Some(format!("task {parent} was dequeued")),
-        _ if on.is_met_by(ended == TaskState::Finished) => None,
-        _ => Some(format!("task {parent} ended {ended_as}, expected {wanted}")),
-    }
+fn outcome_fail_reason(parent: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<NoRunReason> {
+    let is_met = ended != TaskState::Terminated && on.is_met_by(ended == TaskState::Finished);
+    (!is_met).then_some(NoRunReason::UpstreamOutcome(parent, ended, on))
 }

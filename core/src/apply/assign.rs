@@ -9,6 +9,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
 use crate::queue::Isolation;
+use crate::reason::RunReason;
 use crate::run::RunState;
 use crate::run::WaitReason::Blocked;
 use crate::session::{JournalPosition, Session};
@@ -92,10 +93,7 @@ fn assign_one<V: View>(
         && !old.has_started()
         && old.tries_before.is_none()
     {
-        let mut new_status = status.clone();
-        let reason = format!("expired: it had to start by {expires}");
-        ctx.end_run(&mut new_status, &old, old.clone(), RunState::Failed, reason)?;
-        ctx.set_status(item.run.task, Some(&status), Some(&new_status))?;
+        ctx.change_status(item.run.task, |ctx, status| ctx.fail_run(status, &old, RunReason::Expired(expires)))?;
         return Ok(None);
     }
     let mut new = old.clone();
@@ -118,7 +116,7 @@ fn assign_one<V: View>(
     } else {
         RunState::Running { token, session: holder }
     };
-    new.reason = String::new();
+    new.reason = RunReason::None;
     // The start of a parent stands for those of its children.
     let is_first_start = old.attempts_count == 0 && old.child.is_none();
     begin_attempt(&mut new, token, session, &status.policy, (lease_ms, item.prefetch), ctx.now());

@@ -3,7 +3,7 @@
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
-use crate::run::RunState;
+use crate::reason::StopReason;
 use crate::tables::View;
 
 pub(super) fn cancel<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
@@ -11,10 +11,7 @@ pub(super) fn cancel<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Resul
     if run.state.is_terminal() {
         return Err(wrong_run_state(&run, "it has already ended").into());
     }
-    let old = ctx.status(id.task)?;
-    let mut status = old.clone();
-    ctx.stop_run(&mut status, &run, RunState::Terminated, "cancelled")?;
-    ctx.set_status(id.task, Some(&old), Some(&status))?;
+    ctx.change_status(id.task, |ctx, status| ctx.stop_run(status, &run, StopReason::Cancelled))?;
     Ok(Reply::Run { run: Some(id), task: id.task })
 }
 
@@ -36,7 +33,7 @@ pub(super) fn cancel_all<V: View>(
         }
         runs.push(run.id);
         if !run.state.is_terminal() {
-            ctx.stop_run(&mut status, &run, RunState::Terminated, "cancelled")?;
+            ctx.stop_run(&mut status, &run, StopReason::Cancelled)?;
         }
     }
     ctx.set_status(id, Some(&old), Some(&status))?;

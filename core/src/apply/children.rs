@@ -12,6 +12,7 @@ use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
+use crate::reason::{RunReason, StopReason};
 use crate::run::WaitReason::{Absent, Blocked, Deferred, Ready};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, Table, View, decode_run};
@@ -41,16 +42,16 @@ pub(super) fn expand<V: View>(
     let count = old.children.map_or(workers.len(), |children| (children.total - children.finished) as usize);
     let unfinished = ctx.unfinished_children_of_task(id.task)?.len();
     let problem = if count == 0 && old.children.is_none() {
-        Some("no worker matches the task".to_owned())
+        Some(RunReason::NoWorkerMatches)
     } else if count > limits::CHILDREN_MAX {
-        Some(format!("more than {} workers match the task; select fewer with labels", limits::CHILDREN_MAX))
+        Some(RunReason::TooManyWorkers)
     } else if unfinished + count > limits::UNFINISHED_CHILDREN_MAX {
-        Some(format!("the task would have more than {} unfinished children", limits::UNFINISHED_CHILDREN_MAX))
+        Some(RunReason::TooManyChildren)
     } else {
         None
     };
     match problem {
-        Some(reason) => ctx.end_run(&mut status, &old, old.clone(), RunState::Failed, reason)?,
+        Some(reason) => ctx.fail_run(&mut status, &old, reason)?,
         None => ctx.start_children(&mut status, &old, workers)?,
     }
     ctx.set_status(id.task, Some(&old_status), Some(&status))?;
@@ -99,7 +100,7 @@ impl<V: View> ApplyContext<'_, V> {
         let mut parent = old.clone();
         parent.state = RunState::Expanded;
         parent.children = Some(children);
-        parent.reason = String::new();
+        parent.reason = RunReason::None;
         parent.started_at = Some(now);
         parent.assigned_at.get_or_insert(now);
         self.set_run(id, Some(old), Some(&parent))?;
@@ -141,20 +142,13 @@ impl<V: View> ApplyContext<'_, V> {
             if matches!(other.state, RunState::Pending(Absent { .. })) {
                 self.end_wait_for_worker(status, &other)?;
             } else if overlap == OverlapPolicy::Replace {
-                self.stop_run(status, &other, RunState::Terminated, "replaced by a later run")?;
+                self.stop_run(status, &other, StopReason::Replaced)?;
             } else if overlap != OverlapPolicy::Allow && other.state != RunState::Pending(Deferred) {
                 obstacle.get_or_insert(id);
             }
         }
         let absence = find_worker_absence(&*self.staged, &run)?.filter(|absence| absence.skips_child);
-        let skip_reason = match (absence, obstacle) {
-            (Some(absence), _) => Some(absence.reason),
-            (None, Some(other)) => {
-                Some(format!("run {other} has not ended on this worker, and the overlap policy is skip"))
-            }
-            (None, None) => None,
-        };
-        if let Some(reason) = skip_reason {
+        if let Some(reason) = absence.map(RunReason::WorkerAbsent).or(obstacle.map(RunReason::Overlap)) {
             return self.skip_child(status, old, run, reason);
         }
         run.state = self.state_for_new_child(status, &run)?;
@@ -186,8 +180,12 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn end_wait_for_worker(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
         let mut new = old.clone();
         match find_worker_absence(&*self.staged, old)? {
-            Some(absence) if absence.skips_child => self.skip_child(status, Some(old), new, absence.reason)?,
-            Some(absence) => self.end_child(status, Some(old), new, RunState::Failed, absence.reason)?,
+            Some(absence) if absence.skips_child => {
+                self.skip_child(status, Some(old), new, RunReason::WorkerAbsent(absence))?
+            }
+            Some(absence) => {
+                self.end_child(status, Some(old), new, RunState::Failed, RunReason::WorkerAbsent(absence))?
+            }
             // The worker has more children than its return has updated.
             None => {
                 new.state = self.state_for_due_run(status, old)?;
@@ -244,12 +242,12 @@ impl<V: View> ApplyContext<'_, V> {
         status: &TaskStatus,
         old: Option<&Run>,
         mut new: Run,
-        reason: String,
+        reason: RunReason,
     ) -> Result<(), StorageFault> {
         if let Some(child) = &mut new.child {
             child.is_skipped = true;
         }
-        self.end_child(status, old, new, RunState::Terminated, format!("skipped: {reason}"))
+        self.end_child(status, old, new, RunState::Terminated, reason)
     }
 
     /// Ends a child. The caller settles its parent.
@@ -259,7 +257,7 @@ impl<V: View> ApplyContext<'_, V> {
         old: Option<&Run>,
         mut new: Run,
         state: RunState,
-        reason: String,
+        reason: RunReason,
     ) -> Result<(), StorageFault> {
         (new.state, new.stopping, new.reason, new.ended_at) = (state, None, reason, Some(self.now()));
         let excess = new.output_tail.len().saturating_sub(new.output_tail_bytes_max());
@@ -285,24 +283,20 @@ impl<V: View> ApplyContext<'_, V> {
         self.set_run(old.id, Some(&old), Some(&Run { state, ..old.clone() }))
     }
 
-    /// Stops the children of a parent, which then ends in the state `end`.
+    /// Stops the children of a parent, which ends with the last of them.
     pub(super) fn stop_parent(
         &mut self,
         status: &mut TaskStatus,
         old: &Run,
-        end: RunState,
-        reason: &str,
+        reason: StopReason,
     ) -> Result<(), StorageFault> {
-        if old.stopping.is_none() {
-            let mut new = old.clone();
-            (new.stopping, new.reason) = (Some(end), reason.to_owned());
-            self.set_run(old.id, Some(old), Some(&new))?;
-        }
         for id in self.unfinished_children(old)? {
             let child = self.listed_run(id)?;
             match child.state.current_attempt_and_session() {
-                Some(_) => self.stop_run(status, &child, end, reason)?,
-                None => self.end_child(status, Some(&child), child.clone(), end, reason.to_owned())?,
+                Some(_) => self.stop_run(status, &child, reason)?,
+                None => {
+                    self.end_child(status, Some(&child), child.clone(), reason.end_state(), RunReason::Stopped(reason))?
+                }
             }
         }
         self.settle_parent(status, old.id)
@@ -313,12 +307,12 @@ impl<V: View> ApplyContext<'_, V> {
         &mut self,
         status: &mut TaskStatus,
         parent: &Run,
-        reason: &str,
+        reason: StopReason,
     ) -> Result<(), StorageFault> {
         for id in self.unfinished_children(parent)? {
             let child = self.listed_run(id)?;
             if child.state.is_pending() {
-                self.end_child(status, Some(&child), child.clone(), RunState::Terminated, reason.to_owned())?;
+                self.end_child(status, Some(&child), child.clone(), RunState::Terminated, RunReason::Stopped(reason))?;
             }
         }
         self.settle_parent(status, parent.id)
@@ -338,13 +332,9 @@ impl<V: View> ApplyContext<'_, V> {
         let mut new = old.clone();
         if children.have_ended() {
             new.ran_ms = old.started_at.and_then(|at| u64::try_from(self.now().millis_since(at)).ok());
-            let (state, reason) = match old.stopping {
-                Some(end) if children.outcome() != RunState::Finished => {
-                    (end, format!("{}; {}", old.reason, children.summary()))
-                }
-                _ => (children.outcome(), children.summary()),
-            };
-            return self.end_run(status, &old, new, state, reason);
+            let stop = old.stopping.filter(|_| children.outcome() != RunState::Finished);
+            let state = stop.map_or(children.outcome(), StopReason::end_state);
+            return self.end_run(status, &old, new, state, RunReason::ChildrenEnded(children, stop));
         }
         // A job that takes its machine down must not go on to the next one.
         let failures = children.failed + children.lost;
@@ -354,8 +344,7 @@ impl<V: View> ApplyContext<'_, V> {
         children.is_stopped = true;
         new.children = Some(children);
         self.set_run(id, Some(&old), Some(&new))?;
-        let workers = if failures == 1 { "worker" } else { "workers" };
-        self.cancel_waiting_children(status, &new, &format!("cancelled after failures on {failures} {workers}"))
+        self.cancel_waiting_children(status, &new, StopReason::SiblingsFailed(failures))
     }
 
     /// Updates the counts of the parent after a change of a child.

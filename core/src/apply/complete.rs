@@ -7,10 +7,11 @@ use super::session::update_reporting_session;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
+use crate::ledger::LedgerLineContent;
 use crate::limits;
+use crate::reason::{Cause, RequeueReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed, Ready};
-use crate::run::{Attempt, AttemptEnd, LedgerLineContent, Run, RunResult, RunState, Verdict, truncate_reason};
-use crate::schedule::{format_approx_duration, format_duration};
+use crate::run::{Attempt, AttemptEnd, Run, RunResult, RunState, Verdict, truncate_reason};
 use crate::session::{JournalPosition, Session};
 use crate::tables::View;
 use crate::task::{TaskState, TaskStatus};
@@ -43,51 +44,12 @@ pub(super) fn complete<V: View>(
     if find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported) && (!current || is_unknown(result)) {
         return Ok(Reply::Completed { current });
     }
-    let old_status = ctx.status(id.task)?;
-    let mut status = old_status.clone();
-    if !current {
-        record_stale_report(ctx, &mut status, &old, token, &session, result)?;
-        ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-        return Ok(Reply::Completed { current: false });
+    if current {
+        with_ending_attempt(ctx, &old, token, |attempt| attempt.complete(result))?;
+    } else {
+        ctx.change_status(id.task, |ctx, status| record_stale_report(ctx, status, &old, token, &session, result))?;
     }
-    let mut new = old.clone();
-    record_result(&mut new, token, result);
-    match &result.verdict {
-        Verdict::Success => {
-            end_attempt(&mut new, token, AttemptEnd::Success);
-            ctx.end_run(&mut status, &old, new, RunState::Finished, String::new())?;
-        }
-        Verdict::Failure { reason } => handle_failure(ctx, &mut status, &old, new, token, truncate_reason(reason))?,
-        Verdict::GiveUp { reason } => {
-            end_attempt(&mut new, token, AttemptEnd::Failure);
-            if !end_if_stopping(ctx, &mut status, &old, &new)? {
-                ctx.end_run(&mut status, &old, new, RunState::Failed, truncate_reason(reason).to_owned())?;
-            }
-        }
-        Verdict::Snooze { delay_ms, reason } => {
-            // These are statuses of HTTP. `Retry-After` concerns all requests, but other snoozes only their run.
-            if matches!(result.exit_code, Some(429 | 503)) && *delay_ms <= status.policy.tries.snooze_ms_max {
-                ctx.hold_group(&old, *delay_ms)?;
-            }
-            snooze(ctx, &mut status, &old, new, token, (*delay_ms, truncate_reason(reason)))?;
-        }
-        Verdict::Cancelled | Verdict::Abandoned { .. } if old.stopping.is_some() => {
-            end_attempt(&mut new, token, AttemptEnd::Cancelled);
-            end_if_stopping(ctx, &mut status, &old, &new)?;
-        }
-        // The cluster did not request this: the worker killed the attempt itself.
-        Verdict::Cancelled => {
-            let reason = "killed by its worker";
-            handle_abandoned_attempt(ctx, &mut status, &old, new, token, reason, false)?;
-        }
-        Verdict::Abandoned { reason, stopping } => {
-            handle_abandoned_attempt(ctx, &mut status, &old, new, token, reason, *stopping)?
-        }
-        Verdict::Lost { reason } => handle_worker_loss(ctx, &mut status, &old, new, token, reason)?,
-        Verdict::Unknown { reason } => handle_unknown_outcome(ctx, &mut status, &old, new, token, reason)?,
-    }
-    ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-    Ok(Reply::Completed { current: true })
+    Ok(Reply::Completed { current })
 }
 
 fn is_unknown(result: &RunResult) -> bool {
@@ -127,21 +89,9 @@ fn find_attempt(run: &Run, token: AttemptToken) -> Option<&Attempt> {
     run.attempts.iter().rev().find(|attempt| attempt.token == token)
 }
 
-/// Whether an attempt is at-most-once. The record always describes the current attempt.
-fn is_at_most_once(run: &Run, token: AttemptToken) -> bool {
-    find_attempt(run, token).is_some_and(|attempt| attempt.at_most_once)
-}
-
 /// Whether another worker can follow the action of an attempt.
 fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| attempt.can_be_followed)
-}
-
-/// Notes that the action of the current try may exist, so that the next attempt does not start an at-most-once action again.
-fn mark_try_as_possibly_started(run: &mut Run, token: AttemptToken) {
-    if can_other_worker_reattach(run, token) && is_at_most_once(run, token) {
-        run.followed_try = Some(run.tries);
-    }
 }
 
 /// Checks that the attempt was assigned to the worker that reports it. Attempts too old for the record are accepted: they only change a
@@ -185,7 +135,7 @@ fn record_stale_report<V: View>(
         run: old.id,
         token,
         worker: session.worker.clone(),
-        verdict: result.verdict.as_str().to_owned(),
+        verdict: result.verdict.clone(),
     };
     ctx.append_ledger_line(old.id.task, status, fact);
     Ok(())
@@ -196,261 +146,6 @@ pub(super) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| {
         !matches!(attempt.ended, None | Some(AttemptEnd::WorkerLost | AttemptEnd::Refused | AttemptEnd::Resolved))
     })
-}
-
-/// Ends a run if it was asked to stop, and returns whether it was.
-fn end_if_stopping<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    new: &Run,
-) -> Result<bool, StorageFault> {
-    let Some(end) = old.stopping else { return Ok(false) };
-    ctx.end_run(status, old, new.clone(), end, old.reason.clone())?;
-    Ok(true)
-}
-
-fn handle_failure<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    mut new: Run,
-    token: AttemptToken,
-    reason: &str,
-) -> Result<(), StorageFault> {
-    end_attempt(&mut new, token, AttemptEnd::Failure);
-    if end_if_stopping(ctx, status, old, &new)? {
-        return Ok(());
-    }
-    let done = new.tries.saturating_sub(new.tries_before.unwrap_or(0));
-    if done < status.policy.tries.max && !is_at_most_once(old, token) {
-        let delay = status.policy.tries.delay_after(old.id, done);
-        let reason = format!("try {done} of {} failed: {reason}", status.policy.tries.max);
-        return requeue(ctx, status, old, new, delay, reason);
-    }
-    ctx.end_run(status, old, new, RunState::Failed, reason.to_owned())
-}
-
-/// Postpones a run at its executor's request. This uses up no try, but the number of snoozes and their total time are limited.
-fn snooze<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    mut new: Run,
-    token: AttemptToken,
-    (delay_ms, reason): (u64, &str),
-) -> Result<(), StorageFault> {
-    end_attempt(&mut new, token, AttemptEnd::Snoozed);
-    mark_try_as_possibly_started(&mut new, token);
-    new.tries = new.tries.saturating_sub(1);
-    new.snoozes = new.snoozes.saturating_add(1);
-    let delay = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
-    let now = ctx.now();
-    let since = *new.snoozed_since.get_or_insert(now);
-    let most = status.policy.tries.snooze_ms_max;
-    let total = u64::try_from(now.millis_since(since)).unwrap_or(0).saturating_add(delay);
-    if old.stopping.is_none() && (total > most || new.snoozes > limits::SNOOZES_MAX) {
-        let reason = format!(
-            "snoozed too often: {} times over {}, the limits are {} times and {}: {reason}",
-            new.snoozes,
-            format_approx_duration(total),
-            limits::SNOOZES_MAX,
-            format_duration(most)
-        );
-        return ctx.end_run(status, old, new, RunState::Failed, reason);
-    }
-    let reason = format!("snoozed for {}: {reason}", format_duration(delay));
-    requeue(ctx, status, old, new, delay, reason)
-}
-
-/// Requeues a run after a delay.
-fn requeue<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    mut new: Run,
-    delay_ms: u64,
-    reason: String,
-) -> Result<(), StorageFault> {
-    if end_if_stopping(ctx, status, old, &new)? {
-        return Ok(());
-    }
-    if status.state == TaskState::Terminated {
-        // A dequeued task's run may finish, but not start again.
-        let reason = format!("task was dequeued; {reason}");
-        return ctx.end_run(status, old, new, RunState::Terminated, reason);
-    }
-    let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
-    // An action that goes on needs a worker that can follow it.
-    let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_be_followed);
-    if new.child.is_none() && !goes_on {
-        new.adopt_policy(status);
-    }
-    if new.policy.group != old.policy.group {
-        // The delay frees the capacity of its old group.
-        delay = delay.max(1);
-    }
-    let until = ctx.now().plus_millis(delay);
-    let (task, was_lost) = (new.id.task, old.state.is_lost());
-    let is_deferred = match was_lost {
-        // The lost run no longer counts towards limits, and other runs may have taken its place.
-        true => ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred,
-        false => delay == 0 && ctx.defer_if_overlapping(status, &mut new)?,
-    };
-    new.has_lost_turn = was_lost && delay > 0 && new.child.is_none() && new.origin.yields();
-    new.state = match (delay, old.state) {
-        (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
-        // Its worker may be gone.
-        (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
-        (0, _) if is_deferred => RunState::Pending(Deferred),
-        // The run still uses the group capacity it got when it became ready.
-        (0, state) if state.uses_capacity() && status.pause.is_none() && !ctx.lacks_worker(&new)? => {
-            RunState::Pending(Ready)
-        }
-        (0, _) => ctx.state_for_due_run(status, &new)?,
-        _ => RunState::Pending(Delayed { until }),
-    };
-    new.reason = reason;
-    ctx.set_run(new.id, Some(old), Some(&new))?;
-    if was_lost {
-        restore_lost_run(status, &new);
-        ctx.update_task_state(status, None);
-    }
-    // Regular runs pass a delayed run of a backfill.
-    ctx.release_next_deferred_run(status, task)
-}
-
-/// Updates the task's lists after a lost run has returned. The caller writes `status`.
-pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
-    if run.child.is_some() {
-        return;
-    }
-    let number = run.id.number;
-    status.lost.retain(|lost| *lost != number);
-    if run.state != RunState::Pending(Deferred) {
-        status.add_live_run(run);
-    } else if !status.deferred.contains(&number) {
-        super::retry::insert_sorted(&mut status.deferred, number);
-    }
-}
-
-/// Handles an attempt that its worker ended by itself. No process is left, and the task itself has no outcome.
-fn handle_abandoned_attempt<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    mut new: Run,
-    token: AttemptToken,
-    reason: &str,
-    stopping: bool,
-) -> Result<(), StorageFault> {
-    if is_at_most_once(old, token) && !can_other_worker_reattach(old, token) {
-        // It has started and must not start again.
-        return handle_failure(ctx, status, old, new, token, reason);
-    }
-    if !stopping {
-        return handle_worker_loss(ctx, status, old, new, token, reason);
-    }
-    end_attempt(&mut new, token, AttemptEnd::WorkerStopped);
-    mark_try_as_possibly_started(&mut new, token);
-    new.tries = new.tries.saturating_sub(1);
-    requeue(ctx, status, old, new, 0, reason.to_owned())
-}
-
-/// Handles an attempt whose worker is lost. If another worker can follow its action, that goes on, and the run has lost nothing.
-pub(super) fn handle_worker_loss<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    mut new: Run,
-    token: AttemptToken,
-    reason: &str,
-) -> Result<(), StorageFault> {
-    if !can_other_worker_reattach(old, token) || !matches!(old.state, RunState::Running { .. }) {
-        return handle_unknown_outcome(ctx, status, old, new, token, reason);
-    }
-    end_attempt(&mut new, token, AttemptEnd::WorkerLost);
-    mark_try_as_possibly_started(&mut new, token);
-    new.tries = new.tries.saturating_sub(1);
-    let reason = format!("continues, and waits for a worker to follow it: {reason}");
-    requeue(ctx, status, old, new, 0, reason)
-}
-
-/// Handles an attempt whose outcome is unknown. Losses are counted and limited apart from tries.
-fn handle_unknown_outcome<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    mut new: Run,
-    token: AttemptToken,
-    reason: &str,
-) -> Result<(), StorageFault> {
-    if old.state.is_lost() {
-        // The worker has returned but does not know the outcome either.
-        new.reason = format!("{reason}; the outcome is unknown");
-        return ctx.set_run(new.id, Some(old), Some(&new));
-    }
-    end_attempt(&mut new, token, AttemptEnd::WorkerLost);
-    let granted = matches!(old.state, RunState::Running { .. });
-    // A loss uses up no try, except after an at-most-once start, which may have been carried out and may still be reported.
-    if !(granted && is_at_most_once(old, token)) {
-        new.tries = new.tries.saturating_sub(1);
-    }
-    if !granted {
-        // The start was never granted, so it never happened.
-        return requeue(ctx, status, old, new, 0, reason.to_owned());
-    }
-    if is_at_most_once(old, token) {
-        return mark_run_lost(ctx, status, old, new, token, reason);
-    }
-    if find_attempt(old, token).is_some_and(|attempt| attempt.is_prefetched) {
-        let reason = format!("worker lost after it prefetched the run: {reason}");
-        return requeue(ctx, status, old, new, 0, reason);
-    }
-    new.losses += 1;
-    if new.losses >= limits::WORKER_LOSSES_MAX && old.stopping.is_none() {
-        return ctx.end_run(status, old, new, RunState::Failed, "worker_lost".to_owned());
-    }
-    let reason = format!("worker lost ({} of {}): {reason}", new.losses, limits::WORKER_LOSSES_MAX);
-    requeue(ctx, status, old, new, 0, reason)
-}
-
-/// Marks a run as lost: an at-most-once attempt has started, and its outcome is unknown. A one-shot task counts as failed until the outcome
-/// is reported.
-fn mark_run_lost<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    status: &mut TaskStatus,
-    old: &Run,
-    mut new: Run,
-    token: AttemptToken,
-    reason: &str,
-) -> Result<(), StorageFault> {
-    new.state = RunState::Lost { token };
-    new.reason = format!("{reason}; the start was granted, the outcome is unknown");
-    if let Some(child) = &mut new.child {
-        // Its parent cannot wait for ever.
-        child.lost_until = Some(end_of_grace(status, ctx.now()));
-        ctx.set_run(new.id, Some(old), Some(&new))?;
-        ctx.release_deferred_child(status, &new)?;
-        return ctx.settle_parent_of(status, &new);
-    }
-    ctx.set_run(new.id, Some(old), Some(&new))?;
-    super::retry::insert_sorted(&mut status.lost, new.id.number);
-    if status.shows_health(old) {
-        status.recent.failing_since.get_or_insert(ctx.now());
-        ctx.record_health(status, &new)?;
-    }
-    status.remove_live_run(new.id.number);
-    ctx.release_next_deferred_run(status, new.id.task)?;
-    if status.lost.len() > limits::LOST_RUNS_MAX {
-        let oldest = RunId { number: status.lost[0], ..new.id };
-        if let Some(run) = ctx.find_run(oldest)? {
-            let reason = "lost, and no result was reported".to_owned();
-            ctx.end_run(status, &run, run.clone(), RunState::Failed, reason)?;
-        }
-    }
-    ctx.update_task_state(status, Some(new.state));
-    Ok(())
 }
 
 /// Requeues a run that its worker did not and will not start. This uses up no try. With `reconcile` it also applies to lost runs. The
@@ -481,13 +176,285 @@ pub(super) fn requeue_unstarted_run<V: View>(
         }
         .into());
     }
-    let old_status = ctx.status(id.task)?;
-    let mut status = old_status.clone();
-    let mut new = old.clone();
-    end_attempt(&mut new, token, AttemptEnd::Refused);
-    new.tries = new.tries.saturating_sub(1);
-    let reason = format!("refused by its worker: {}", truncate_reason(reason));
-    requeue(ctx, &mut status, &old, new, 0, reason)?;
-    ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+    with_ending_attempt(ctx, &old, token, |mut attempt| {
+        attempt.end_without_try(AttemptEnd::Refused);
+        attempt.requeue(0, RequeueReason::Refused(truncate_reason(reason).to_owned()))
+    })?;
     Ok(Reply::Completed { current: true })
+}
+
+/// Takes a run back from a worker that has left, or whose lease has expired.
+pub(super) fn reclaim_run<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    run: &Run,
+    token: AttemptToken,
+    cause: Cause,
+) -> Result<(), HandlerError> {
+    with_ending_attempt(ctx, run, token, |attempt| attempt.lose_worker(cause))
+}
+
+/// Updates the task's lists after a lost run has returned. The caller writes `status`.
+pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
+    if run.child.is_some() {
+        return;
+    }
+    let number = run.id.number;
+    status.lost.retain(|lost| *lost != number);
+    if run.state != RunState::Pending(Deferred) {
+        status.add_live_run(run);
+    } else if !status.deferred.contains(&number) {
+        super::retry::insert_sorted(&mut status.deferred, number);
+    }
+}
+
+/// Lets `decide` end the current attempt of a run, and writes the status of its task afterwards.
+fn with_ending_attempt<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    old: &Run,
+    token: AttemptToken,
+    decide: impl FnOnce(EndingAttempt<'_, '_, V>) -> Result<(), StorageFault>,
+) -> Result<(), HandlerError> {
+    ctx.change_status(old.id.task, |ctx, status| decide(EndingAttempt { ctx, status, old, new: old.clone(), token }))
+}
+
+/// The current attempt of a run, while its end is applied. Each method that consumes it decides what becomes of the run, and writes the run.
+struct EndingAttempt<'a, 'c, V> {
+    ctx: &'a mut ApplyContext<'c, V>,
+    status: &'a mut TaskStatus,
+    /// The run as it is stored.
+    old: &'a Run,
+    /// The run as it will be stored.
+    new: Run,
+    token: AttemptToken,
+}
+
+impl<V: View> EndingAttempt<'_, '_, V> {
+    fn complete(mut self, result: &RunResult) -> Result<(), StorageFault> {
+        record_result(&mut self.new, self.token, result);
+        let reported = |message| Cause::Reported(truncate_reason(message).to_owned());
+        match (&result.verdict, self.old.stopping) {
+            (Verdict::Success, _) => {
+                self.end(AttemptEnd::Success);
+                self.end_run(RunState::Finished, RunReason::None)
+            }
+            (Verdict::Failure { reason }, _) => self.fail_try(reported(reason)),
+            (Verdict::GiveUp { reason }, _) => {
+                self.end(AttemptEnd::Failure);
+                self.fail_run(RunReason::Failed(reported(reason)))
+            }
+            (Verdict::Snooze { delay_ms, reason }, _) => {
+                // With these HTTP statuses the delay is a `Retry-After`, which concerns all requests of the group.
+                if matches!(result.exit_code, Some(429 | 503)) && *delay_ms <= self.status.policy.tries.snooze_ms_max {
+                    self.ctx.hold_group(self.old, *delay_ms)?;
+                }
+                self.snooze(*delay_ms, truncate_reason(reason).to_owned())
+            }
+            (Verdict::Cancelled | Verdict::Abandoned { .. }, Some(stop)) => {
+                self.end(AttemptEnd::Cancelled);
+                self.stop_run(stop)
+            }
+            (Verdict::Cancelled, None) => self.abandon(Cause::Killed, false),
+            (Verdict::Abandoned { reason, stopping }, None) => self.abandon(reported(reason), *stopping),
+            (Verdict::Lost { reason }, _) => self.lose_worker(reported(reason)),
+            (Verdict::Unknown { reason }, _) => self.lose_outcome(reported(reason)),
+        }
+    }
+
+    fn is_at_most_once(&self) -> bool {
+        find_attempt(self.old, self.token).is_some_and(|attempt| attempt.at_most_once)
+    }
+
+    fn can_reattach(&self) -> bool {
+        can_other_worker_reattach(self.old, self.token)
+    }
+
+    fn end(&mut self, end: AttemptEnd) {
+        end_attempt(&mut self.new, self.token, end);
+    }
+
+    /// Ends the attempt, and gives the run its try back.
+    fn end_without_try(&mut self, end: AttemptEnd) {
+        self.end(end);
+        self.new.tries = self.new.tries.saturating_sub(1);
+    }
+
+    /// Ends an attempt whose try goes on in the next one. Its action may exist, so an at-most-once action must not be started again.
+    fn interrupt(&mut self, end: AttemptEnd) {
+        if self.can_reattach() && self.is_at_most_once() {
+            self.new.followed_try = Some(self.new.tries);
+        }
+        self.end_without_try(end);
+    }
+
+    fn end_run(self, state: RunState, reason: RunReason) -> Result<(), StorageFault> {
+        self.ctx.end_run(self.status, self.old, self.new, state, reason)
+    }
+
+    fn stop_run(self, stop: StopReason) -> Result<(), StorageFault> {
+        self.end_run(stop.end_state(), RunReason::Stopped(stop))
+    }
+
+    /// Fails the run. If the cluster was stopping it, that is the reason for its end instead.
+    fn fail_run(self, reason: RunReason) -> Result<(), StorageFault> {
+        match self.old.stopping {
+            Some(stop) => self.stop_run(stop),
+            None => self.end_run(RunState::Failed, reason),
+        }
+    }
+
+    fn fail_try(mut self, cause: Cause) -> Result<(), StorageFault> {
+        self.end(AttemptEnd::Failure);
+        let policy = self.status.policy.tries;
+        let done = self.new.tries.saturating_sub(self.new.tries_before.unwrap_or(0));
+        if done >= policy.max || self.is_at_most_once() {
+            return self.fail_run(RunReason::Failed(cause));
+        }
+        let delay_ms = policy.delay_after(self.old.id, done);
+        self.requeue(delay_ms, RequeueReason::TryFailed { done, max: policy.max, cause })
+    }
+
+    /// Postpones the run at its executor's request. This uses up no try, but the number of snoozes and their total time are limited.
+    fn snooze(mut self, delay_ms: u64, message: String) -> Result<(), StorageFault> {
+        self.interrupt(AttemptEnd::Snoozed);
+        let count = self.new.snoozes.saturating_add(1);
+        self.new.snoozes = count;
+        let delay_ms = delay_ms.clamp(limits::SNOOZE_MS_MIN, limits::DURATION_MS_MAX);
+        let now = self.ctx.now();
+        let since = *self.new.snoozed_since.get_or_insert(now);
+        let limit_ms = self.status.policy.tries.snooze_ms_max;
+        let total_ms = u64::try_from(now.millis_since(since)).unwrap_or(0).saturating_add(delay_ms);
+        if total_ms > limit_ms || count > limits::SNOOZES_MAX {
+            return self.fail_run(RunReason::SnoozedTooOften { count, total_ms, limit_ms, message });
+        }
+        self.requeue(delay_ms, RequeueReason::Snoozed { delay_ms, message })
+    }
+
+    /// Handles an attempt that its worker ended by itself. No process is left, and the task itself has no outcome.
+    fn abandon(mut self, cause: Cause, is_shutdown: bool) -> Result<(), StorageFault> {
+        if self.is_at_most_once() && !self.can_reattach() {
+            // The action has started and must not start again.
+            return self.fail_try(cause);
+        }
+        if !is_shutdown {
+            return self.lose_worker(cause);
+        }
+        self.interrupt(AttemptEnd::WorkerStopped);
+        self.requeue(0, RequeueReason::Interrupted(cause))
+    }
+
+    /// Handles the loss of the worker. If another worker can reattach to the action, the action goes on, and the run has lost nothing.
+    fn lose_worker(mut self, cause: Cause) -> Result<(), StorageFault> {
+        if !self.can_reattach() || !matches!(self.old.state, RunState::Running { .. }) {
+            return self.lose_outcome(cause);
+        }
+        self.interrupt(AttemptEnd::WorkerLost);
+        self.requeue(0, RequeueReason::AwaitsReattach(cause))
+    }
+
+    /// Handles an attempt whose outcome is unknown. Losses are counted and limited apart from tries.
+    fn lose_outcome(mut self, cause: Cause) -> Result<(), StorageFault> {
+        if self.old.state.is_lost() {
+            self.new.reason = RunReason::OutcomeUnknown(cause);
+            return self.ctx.set_run(self.old.id, Some(self.old), Some(&self.new));
+        }
+        let is_granted = matches!(self.old.state, RunState::Running { .. });
+        if is_granted && self.is_at_most_once() {
+            // This uses up the try: the action may have been carried out, and may still be reported.
+            self.end(AttemptEnd::WorkerLost);
+            return self.mark_run_lost(cause);
+        }
+        self.end_without_try(AttemptEnd::WorkerLost);
+        if !is_granted {
+            return self.requeue(0, RequeueReason::Interrupted(cause));
+        }
+        if find_attempt(self.old, self.token).is_some_and(|attempt| attempt.is_prefetched) {
+            return self.requeue(0, RequeueReason::PrefetchLost(cause));
+        }
+        self.new.losses += 1;
+        match self.new.losses {
+            limits::WORKER_LOSSES_MAX.. => self.fail_run(RunReason::WorkerLost),
+            losses => self.requeue(0, RequeueReason::AttemptLost(losses, cause)),
+        }
+    }
+
+    /// Lets the run wait for another attempt, after a delay.
+    fn requeue(self, delay_ms: u64, reason: RequeueReason) -> Result<(), StorageFault> {
+        if let Some(stop) = self.old.stopping {
+            return self.stop_run(stop);
+        }
+        if self.status.state == TaskState::Terminated {
+            // A dequeued task's run may finish, but not start again.
+            return self.end_run(RunState::Terminated, RunReason::Dequeued(reason));
+        }
+        let Self { ctx, status, old, mut new, .. } = self;
+        let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
+        // An action that goes on needs a worker that can follow it.
+        let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_be_followed);
+        if new.child.is_none() && !goes_on {
+            new.adopt_policy(status);
+        }
+        if new.policy.group != old.policy.group {
+            // The delay frees the capacity of its old group.
+            delay = delay.max(1);
+        }
+        let until = ctx.now().plus_millis(delay);
+        let (task, was_lost) = (new.id.task, old.state.is_lost());
+        let is_deferred = match was_lost {
+            // The lost run no longer counts towards limits, and other runs may have taken its place.
+            true => ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred,
+            false => delay == 0 && ctx.defer_if_overlapping(status, &mut new)?,
+        };
+        new.has_lost_turn = was_lost && delay > 0 && new.child.is_none() && new.origin.yields();
+        new.state = match (delay, old.state) {
+            (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
+            // Its worker may be gone.
+            (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
+            (0, _) if is_deferred => RunState::Pending(Deferred),
+            // The run still uses the group capacity it got when it became ready.
+            (0, state) if state.uses_capacity() && status.pause.is_none() && !ctx.lacks_worker(&new)? => {
+                RunState::Pending(Ready)
+            }
+            (0, _) => ctx.state_for_due_run(status, &new)?,
+            _ => RunState::Pending(Delayed { until }),
+        };
+        new.reason = RunReason::Requeued(reason);
+        ctx.set_run(new.id, Some(old), Some(&new))?;
+        if was_lost {
+            restore_lost_run(status, &new);
+            ctx.update_task_state(status, None);
+        }
+        // Regular runs pass a delayed run of a backfill.
+        ctx.release_next_deferred_run(status, task)
+    }
+
+    /// Marks the run as lost: an at-most-once attempt has started, and its outcome is unknown. A one-shot task counts as failed until the
+    /// outcome is reported.
+    fn mark_run_lost(self, cause: Cause) -> Result<(), StorageFault> {
+        let Self { ctx, status, old, mut new, token } = self;
+        new.state = RunState::Lost { token };
+        new.reason = RunReason::Lost(cause);
+        if let Some(child) = &mut new.child {
+            // Its parent cannot wait for ever.
+            child.lost_until = Some(end_of_grace(status, ctx.now()));
+            ctx.set_run(new.id, Some(old), Some(&new))?;
+            ctx.release_deferred_child(status, &new)?;
+            return ctx.settle_parent_of(status, &new);
+        }
+        ctx.set_run(new.id, Some(old), Some(&new))?;
+        super::retry::insert_sorted(&mut status.lost, new.id.number);
+        if status.shows_health(old) {
+            status.recent.failing_since.get_or_insert(ctx.now());
+            ctx.record_health(status, &new)?;
+        }
+        status.remove_live_run(new.id.number);
+        ctx.release_next_deferred_run(status, new.id.task)?;
+        if status.lost.len() > limits::LOST_RUNS_MAX {
+            let oldest = RunId { number: status.lost[0], ..new.id };
+            if let Some(run) = ctx.find_run(oldest)? {
+                ctx.stop_run(status, &run, StopReason::NeverReported)?;
+            }
+        }
+        ctx.update_task_state(status, Some(new.state));
+        Ok(())
+    }
 }

@@ -6,11 +6,12 @@ use crate::codec::{Kind, encode};
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
+use crate::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::limits;
 use crate::minute::{self, start_of_minute};
 use crate::queue::QueueColumn;
-use crate::run::{LedgerLine, LedgerLineContent, Run};
+use crate::run::Run;
 use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record};
 use crate::task::{OccurrenceOutcome, Task, TaskStatus};
 use crate::time::Timestamp;
@@ -264,7 +265,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
     /// Appends a ledger line to a task and deletes the oldest one beyond the limit.
     pub(super) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerLineContent) {
         match &fact {
-            LedgerLineContent::Missed { count, .. } => {
+            LedgerLineContent::Missed(MissedRange { count, .. }) => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
                 self.meta.minute.missed = self.meta.minute.missed.saturating_add(*count);
                 status.recent.record_occurrences_without_run(OccurrenceOutcome::Missed, *count);

@@ -3,7 +3,8 @@
 use super::ctx::{ApplyContext, HandlerError, wrong_task_state};
 use crate::command::{Reply, SpoolAction};
 use crate::error::Rejection;
-use crate::ids::{TaskId, TaskRef};
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::reason::{NoRunReason, StopReason};
 use crate::run::RunState;
 use crate::tables::View;
 use crate::task::{NextRun, TaskState, TaskStatus};
@@ -51,23 +52,23 @@ pub(super) fn dequeue_now<V: View>(
     // Runs that have not started are cancelled. Others finish, unless `kill` is set.
     let waiting: Vec<u64> = status.deferred.clone();
     for number in waiting {
-        let run = ctx.run(crate::ids::RunId { task: id, number })?;
-        ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
+        let run = ctx.run(RunId::new(id, number))?;
+        ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
     }
     for number in status.live.clone() {
-        let run = ctx.run(crate::ids::RunId { task: id, number })?;
+        let run = ctx.run(RunId::new(id, number))?;
         if run.state == RunState::Expanded && !kill {
-            ctx.cancel_waiting_children(&mut status, &run, "task was dequeued")?;
+            ctx.cancel_waiting_children(&mut status, &run, StopReason::Dequeued)?;
         } else if kill || run.state.current_attempt_and_session().is_none() {
-            ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
+            ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
         }
     }
     // A lost run may still run. Its worker is told to end it when it returns.
     for number in status.lost.clone().into_iter().filter(|_| kill) {
-        let run = ctx.run(crate::ids::RunId { task: id, number })?;
-        ctx.stop_run(&mut status, &run, RunState::Terminated, "task was dequeued")?;
+        let run = ctx.run(RunId::new(id, number))?;
+        ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
     }
-    ctx.drop_runs_to_follow(id, &mut status, "task was dequeued")?;
+    ctx.drop_runs_to_follow(id, &mut status, NoRunReason::Dequeued)?;
     let dependents = ctx.dependent_names(id)?;
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(dequeue_reply(id, task.spec.name, &status, dependents))

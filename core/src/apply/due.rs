@@ -4,9 +4,9 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::limits;
+use crate::reason::StopReason;
 use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
 use crate::run::{Run, RunState};
-use crate::schedule::format_duration;
 use crate::tables::View;
 use crate::time::Timestamp;
 
@@ -39,55 +39,42 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
             more = true;
             break;
         }
-        let Some(old) = ctx.find_run(*id)? else { continue };
-        if ctx.is_wait_for_needs_over(&old) {
-            let old_status = ctx.status(id.task)?;
-            let mut status = old_status.clone();
-            ctx.end_wait_for_needs(&mut status, &old)?;
-            ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-            count += 1;
-            continue;
-        }
-        if deadline(&old).is_some_and(|deadline| deadline <= ctx.now()) {
-            let within = format_duration(old.policy.finish_within_ms.unwrap_or(0));
-            let reason = format!("not finished within {within} of its scheduled time");
-            let old_status = ctx.status(id.task)?;
-            let mut status = old_status.clone();
-            ctx.stop_run(&mut status, &old, RunState::Failed, &reason)?;
-            ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-            count += 1;
-            continue;
-        }
-        let is_lost = old.state.is_lost();
-        if (is_lost || matches!(old.state, RunState::Pending(Absent { .. })))
-            && due_at(&old).is_some_and(|at| at <= ctx.now())
-        {
-            let old_status = ctx.status(id.task)?;
-            let mut status = old_status.clone();
-            if is_lost {
-                ctx.stop_run(&mut status, &old, RunState::Failed, "lost, and no result was reported")?;
-            } else {
-                ctx.end_wait_for_worker(&mut status, &old)?;
-            }
-            ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-            count += 1;
-            continue;
-        }
-        if old.state == RunState::Pending(Blocked) && old.rate_timer.is_some() {
-            ctx.end_rate_timer(&old)?;
-            count += 1;
-        }
-        if let RunState::Pending(Delayed { until }) = old.state
-            && (until <= ctx.now() || old.is_delayed_before_clock_reset(ctx.now()))
-        {
-            let old_status = ctx.status(id.task)?;
-            let mut status = old_status.clone();
-            ctx.end_delay(&mut status, &old)?;
-            if status != old_status {
-                ctx.set_status(id.task, Some(&old_status), Some(&status))?;
-            }
-            count += 1;
+        if let Some(run) = ctx.find_run(*id)? {
+            count += u64::from(process_due_run(ctx, &run)?);
         }
     }
     Ok(Reply::Count { count, more })
+}
+
+/// Ends the wait of a run, or stops it at its deadline. Returns whether the time for that had come.
+fn process_due_run<V: View>(ctx: &mut ApplyContext<'_, V>, run: &Run) -> Result<bool, HandlerError> {
+    let (task, now) = (run.id.task, ctx.now());
+    let is_due = due_at(run).is_some_and(|at| at <= now);
+    match run.state {
+        _ if ctx.is_wait_for_needs_over(run) => {
+            ctx.change_status(task, |ctx, status| ctx.end_wait_for_needs(status, run))?
+        }
+        _ if deadline(run).is_some_and(|deadline| deadline <= now) => {
+            let reason = StopReason::Deadline(run.policy.finish_within_ms.unwrap_or(0));
+            ctx.change_status(task, |ctx, status| ctx.stop_run(status, run, reason))?;
+        }
+        RunState::Lost { .. } if is_due => {
+            ctx.change_status(task, |ctx, status| ctx.stop_run(status, run, StopReason::NeverReported))?
+        }
+        RunState::Pending(Absent { .. }) if is_due => {
+            ctx.change_status(task, |ctx, status| ctx.end_wait_for_worker(status, run))?
+        }
+        RunState::Pending(Blocked) if run.rate_timer.is_some() => ctx.end_rate_timer(run)?,
+        RunState::Pending(Delayed { .. }) if is_due || run.is_delayed_before_clock_reset(now) => {
+            let old = ctx.status(task)?;
+            let mut status = old.clone();
+            ctx.end_delay(&mut status, run)?;
+            // Most delays end without a change of the task, which saves a write.
+            if status != old {
+                ctx.set_status(task, Some(&old), Some(&status))?;
+            }
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
 }

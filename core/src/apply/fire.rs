@@ -5,6 +5,7 @@ use super::runs::NewRun;
 use crate::command::{FireItem, Reply};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
+use crate::reason::{NoRunReason, StopReason};
 use crate::run::RunOrigin;
 use crate::tables::{BacklogPeriod, SchedulerMetadata, View};
 use crate::task::{MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
@@ -134,7 +135,7 @@ fn fire_task<V: View>(
         let place = ctx.place_run(id, &status, &new.origin)?;
         let run = ctx.create_run(id, &mut status, new, place)?;
         if !is_spared {
-            ctx.replace_runs(&mut status, run, "replaced by a later run")?;
+            ctx.replace_runs(&mut status, run, StopReason::Replaced)?;
         }
         created.push(run);
     }
@@ -177,20 +178,22 @@ fn find_unserved_run<V: View>(
 ///
 /// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
 /// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
-fn reason_to_skip(status: &TaskStatus, origin: &RunOrigin, may_drop: bool, unserved: Option<u64>) -> Option<String> {
-    let alive = status.count_unfinished_runs(origin);
-    if alive >= limits::LIVE_RUNS_MAX {
-        return Some(format!("the task has {alive} unfinished runs, which is the maximum"));
+fn reason_to_skip(
+    status: &TaskStatus,
+    origin: &RunOrigin,
+    may_drop: bool,
+    unserved: Option<u64>,
+) -> Option<NoRunReason> {
+    if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
+        return Some(NoRunReason::TooManyRuns);
     }
     let oldest = status.regular_runs(&status.live).next().filter(|_| may_drop)?;
     match status.policy.task_overlap() {
-        OverlapPolicy::Skip => Some(format!("run {oldest} has not ended, and the overlap policy is skip")),
+        OverlapPolicy::Skip => Some(NoRunReason::Overlap(oldest)),
         OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {
-            Some("one run is already waiting, and the overlap policy is queue-one".to_owned())
+            Some(NoRunReason::OneQueued)
         }
-        OverlapPolicy::Allow => unserved.map(|run| {
-            format!("run {run} still waits for a worker; it may overlap, but the missed-run policy is skip")
-        }),
+        OverlapPolicy::Allow => unserved.map(NoRunReason::Unserved),
         _ => None,
     }
 }

@@ -3,15 +3,15 @@
 use super::ctx::ApplyContext;
 use super::runs::NewRun;
 use crate::codec::Kind;
-use crate::command::MissedRange;
 use crate::error::StorageFault;
 use crate::follow::FollowedRun;
 use crate::ids::TaskId;
+use crate::ledger::{LedgerLineContent, MissedRange};
 use crate::limits;
-use crate::run::{LedgerLineContent, Run, RunOrigin, RunState};
+use crate::reason::NoRunReason;
+use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::{Key, View};
 use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};
-use crate::time::Timestamp;
 
 impl NewRun {
     /// Gives the run what it gets from the one that it follows.
@@ -55,12 +55,12 @@ impl<V: View> ApplyContext<'_, V> {
             params: run.params.clone(),
             inputs: vec![input.clone()],
         };
-        let (at, most) = (followed.follower_scheduled_at(), limits::RUNS_TO_FOLLOW_MAX);
+        let at = followed.follower_scheduled_at();
         if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume) {
-            self.record_skipped(id, status, at, "paused".to_owned());
-        } else if status.to_follow.end - status.to_follow.start >= most {
-            let reason = format!("run {} is not followed: {most} others still wait, which is the maximum", run.id);
-            self.record_not_followed(id, status, (at, at), 1, reason)?;
+            self.record_skipped(id, status, at, NoRunReason::Paused(String::new()));
+        } else if status.to_follow.end - status.to_follow.start >= limits::RUNS_TO_FOLLOW_MAX {
+            let reason = NoRunReason::UpstreamBacklog(run.id);
+            self.record_not_followed(id, status, MissedRange::single(at, reason))?;
         } else {
             self.push_run_to_follow(id, status, &followed);
             if status.next == NextRun::Never {
@@ -80,10 +80,8 @@ impl<V: View> ApplyContext<'_, V> {
         let mut inputs = self.take_run_to_follow(id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
         inputs.push(input.clone());
         let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
-        let most = limits::INPUTS_BYTES_MAX;
-        if bytes > most {
-            let reason = format!("the results of the tasks that it waits for have {bytes} bytes, at most {most}");
-            status.fail_reason.get_or_insert(reason);
+        if bytes > limits::INPUTS_BYTES_MAX {
+            status.fail_reason.get_or_insert(NoRunReason::InputsTooLarge(bytes as u64));
             return Ok(());
         }
         let collected = FollowedRun { origin: None, ended_at: self.now(), params: Vec::new(), inputs };
@@ -138,7 +136,7 @@ impl<V: View> ApplyContext<'_, V> {
         if status.kind == ScheduleKind::Chained && oldest.is_some_and(|oldest| oldest.origin.is_some()) {
             return Ok(());
         }
-        self.drop_runs_to_follow(id, status, "the schedule was changed")
+        self.drop_runs_to_follow(id, status, NoRunReason::Rescheduled)
     }
 
     /// Empties a task's list, with one ledger line for all runs in it.
@@ -146,14 +144,15 @@ impl<V: View> ApplyContext<'_, V> {
         &mut self,
         id: TaskId,
         status: &mut TaskStatus,
-        reason: &str,
+        reason: NoRunReason,
     ) -> Result<(), StorageFault> {
         let mut times = Vec::new();
         while let Some(followed) = self.take_run_to_follow(id, status)? {
             times.extend(followed.origin.is_some().then(|| followed.follower_scheduled_at()));
         }
         if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
-            self.record_not_followed(id, status, (*first, *last), times.len() as u64, reason.to_owned())?;
+            let range = MissedRange { last: *last, count: times.len() as u64, ..MissedRange::single(*first, reason) };
+            self.record_not_followed(id, status, range)?;
         }
         Ok(())
     }
@@ -163,14 +162,11 @@ impl<V: View> ApplyContext<'_, V> {
         &mut self,
         id: TaskId,
         status: &mut TaskStatus,
-        (first, last): (Timestamp, Timestamp),
-        count: u64,
-        reason: String,
+        range: MissedRange,
     ) -> Result<(), StorageFault> {
         status.recent.missed_at = Some(self.now());
-        self.report_missed(id, status, &MissedRange { first, last, count, reason: reason.clone() })?;
-        let fact = LedgerLineContent::Missed { first, last, count, reason };
-        self.append_ledger_line(id, status, fact);
+        self.report_missed(id, status, &range)?;
+        self.append_ledger_line(id, status, LedgerLineContent::Missed(range));
         Ok(())
     }
 }

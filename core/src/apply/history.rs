@@ -5,8 +5,8 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::ids::{RunId, TaskId, TaskRef};
+use crate::ledger::LedgerLine;
 use crate::limits;
-use crate::run::LedgerLine;
 use crate::tables::{Key, Table, View};
 use crate::time::Timestamp;
 

@@ -1,6 +1,6 @@
 //! Keeps records and indexes consistent. Only this module derives index entries from records.
 
-use super::ctx::ApplyContext;
+use super::ctx::{ApplyContext, HandlerError};
 use super::due::due_at;
 use crate::calendar::calendars_in_use;
 use crate::codec::Kind;
@@ -185,6 +185,18 @@ impl<V: View> ApplyContext<'_, V> {
             self.emit_effect(LeaderHint::TaskChanged { task: id });
         }
         Ok(())
+    }
+
+    /// Reads the status of a task, lets `change` work on it, and writes it back.
+    pub(super) fn change_status(
+        &mut self,
+        id: TaskId,
+        change: impl FnOnce(&mut Self, &mut TaskStatus) -> Result<(), StorageFault>,
+    ) -> Result<(), HandlerError> {
+        let old = self.status(id)?;
+        let mut status = old.clone();
+        change(self, &mut status)?;
+        Ok(self.set_status(id, Some(&old), Some(&status))?)
     }
 
     pub(super) fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {

@@ -202,6 +202,7 @@ fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) ->
             session::open(ctx, session, openings, held)
         }
         Command::SessionExpire { session, bound, silent_ms } => session::expire(ctx, *session, *bound, *silent_ms),
+        Command::SessionAbandon { session } => session::abandon(ctx, *session),
         Command::SessionClose { session, bound, kept } => session::close(ctx, *session, *bound, kept),
         Command::DrainWorker { worker, note } => worker::drain(ctx, &by, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),

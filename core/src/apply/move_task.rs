@@ -2,9 +2,10 @@
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
-use crate::command::{DueOccurrences, MissedRange, Reply};
+use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{TaskId, TaskRef};
+use crate::ledger::MissedRange;
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::View;
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};

@@ -8,7 +8,8 @@ use crate::command::{NeededOccurrence, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::needs::{NeedState, describe_unmet, needing_tasks, read_need_states};
+use crate::needs::{NeedState, needing_tasks, read_need_states};
+use crate::reason::RunReason;
 use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::tables::{Key, Table, View};
@@ -43,7 +44,7 @@ pub(super) fn release<V: View>(
     }
     let states = read_need_states(&*ctx.staged, &run, &old_status)?;
     let hopeless = states.iter().find(|state| state.status.is_none() || state.need.at.is_none());
-    let mut failure = hopeless.map(|state| format!("it needs {}", state.describe()));
+    let mut failure = hopeless.map(|state| RunReason::NeedImpossible(state.summary()));
     if failure.is_none() && states.iter().all(NeedState::is_met) {
         failure = copy_inputs(&mut run, states).err();
     }
@@ -56,15 +57,13 @@ pub(super) fn release<V: View>(
 }
 
 /// Marks the needs of a run as met, and gives it the results. Returns the reason if they are too large.
-fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), String> {
+fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReason> {
     // A deleted run gives no input rather than an empty one, so that a program that reads it fails.
     let input = |state: &NeedState<'_>| Some((state.name.to_owned(), state.run.as_ref()?.result.clone()));
     let inputs: BTreeMap<_, _> = states.iter().filter_map(input).collect();
-    let (bytes, most) = (inputs.values().map(Vec::len).sum::<usize>(), limits::INPUTS_BYTES_MAX);
-    if bytes > most {
-        return Err(format!(
-            "the results that it needs have {bytes} bytes, at most {most}; pass the address of large data"
-        ));
+    let bytes: usize = inputs.values().map(Vec::len).sum();
+    if bytes > limits::INPUTS_BYTES_MAX {
+        return Err(RunReason::InputsTooLarge(bytes as u64));
     }
     run.inputs = inputs.into_iter().collect();
     for (need, state) in run.needs.iter_mut().zip(states) {
@@ -205,8 +204,9 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Fails a run whose needs were not met in time.
     pub(super) fn end_wait_for_needs(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
-        let unmet = describe_unmet(&read_need_states(&*self.staged, run, status)?);
-        self.end_run(status, run, run.clone(), RunState::Failed, format!("waited in vain for {unmet}"))
+        let states = read_need_states(&*self.staged, run, status)?;
+        let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::summary).collect();
+        self.fail_run(status, run, RunReason::NeedsUnmet(unmet))
     }
 
     /// Ends the waits that are over, before the occurrences `times` are judged for overlap. Catch-up runs end no waits.

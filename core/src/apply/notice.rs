@@ -6,6 +6,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
 use crate::limits;
 use crate::notice::{Event, Notification};
+use crate::report::{Incident, Report, RunSummary};
 use crate::run::Run;
 use crate::tables::{Key, View};
 use crate::task::{NotifyRule, TaskStatus};
@@ -27,7 +28,7 @@ impl<V: View> ApplyContext<'_, V> {
                 namespace: status.namespace.clone(),
                 at: self.now(),
                 event,
-                report: self.report_of_run(run)?,
+                report: Report::for_run(&*self.staged, run, Incident::RunEnded(RunSummary::new(run, self.now())))?,
             });
         }
         Ok(())

@@ -8,6 +8,7 @@ use super::retry::insert_sorted;
 use super::runs::InitialRunState;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
+use crate::reason::StopReason;
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::View;
@@ -146,7 +147,7 @@ impl<V: View> ApplyContext<'_, V> {
         &mut self,
         status: &mut TaskStatus,
         new: RunId,
-        reason: &str,
+        reason: StopReason,
     ) -> Result<(), StorageFault> {
         if status.policy.task_overlap() != OverlapPolicy::Replace {
             return Ok(());
@@ -154,7 +155,7 @@ impl<V: View> ApplyContext<'_, V> {
         let regular = status.regular_runs(&status.deferred).chain(status.regular_runs(&status.live));
         for number in regular.filter(|number| *number != new.number).collect::<Vec<_>>() {
             let run = self.listed_run(RunId::new(new.task, number))?;
-            self.stop_run(status, &run, RunState::Terminated, reason)?;
+            self.stop_run(status, &run, reason)?;
         }
         Ok(())
     }

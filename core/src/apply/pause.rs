@@ -2,9 +2,10 @@
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::submit::{queue_task, task_reply};
-use crate::command::{MissedRange, Reply};
+use crate::command::Reply;
 use crate::error::Rejection;
 use crate::ids::{RunId, TaskId, TaskRef};
+use crate::ledger::MissedRange;
 use crate::run::RunState;
 use crate::run::WaitReason::{Blocked, Paused, Ready};
 use crate::schedule::Schedule;

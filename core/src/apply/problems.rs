@@ -3,20 +3,17 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::call::Call;
 use crate::codec::Kind;
-use crate::command::{MissedRange, Reply};
+use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
+use crate::ledger::MissedRange;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
 use crate::notice::{Notification, Stage};
-use crate::problem::{Problem, ProblemId, ProblemKind, Report, last_lines};
+use crate::problem::{Problem, ProblemId, ProblemKind};
+use crate::report::{Incident, Report, RunSummary};
 use crate::run::{Run, RunOrigin, RunState};
-use crate::schedule::format_approx_duration;
 use crate::tables::{Key, Table, View};
 use crate::task::{ScheduleKind, TaskState, TaskStatus};
-use crate::text::shortened_to;
-
-/// Length of the reason of a run in a report, which leaves room for its output in a message.
-const REASON_CHARS_MAX: usize = 300;
 
 /// Applies what the leader has found. It finds again whatever does not fit into this step.
 pub(super) fn update<V: View>(
@@ -26,12 +23,13 @@ pub(super) fn update<V: View>(
     review: &[ProblemId],
 ) -> Result<Reply, HandlerError> {
     for id in close.iter().take(ITEMS_PER_COMMAND_MAX) {
-        ctx.close_problem(id, |old| match id.kind {
-            ProblemKind::Undelivered => "accepts notifications again.".to_owned(),
-            ProblemKind::Waiting => "no longer waits for a worker.".to_owned(),
-            ProblemKind::Slow => "no longer has a run that takes too long.".to_owned(),
-            _ => old.text.clone(),
-        })?;
+        let ending = match id.kind {
+            ProblemKind::Undelivered => Some(Incident::Delivered),
+            ProblemKind::Waiting => Some(Incident::Served),
+            ProblemKind::Slow => Some(Incident::NoLongerSlow),
+            _ => None,
+        };
+        ctx.close_problem(id, ending)?;
     }
     for (id, report) in open.iter().take(ITEMS_PER_COMMAND_MAX) {
         let (from, to) = Key::problems_range(id.kind as u8, Some(&id.namespace));
@@ -44,7 +42,7 @@ pub(super) fn update<V: View>(
     for id in review.iter().take(ITEMS_PER_COMMAND_MAX) {
         match Problem::read(&*ctx.staged, id)? {
             Some(problem) if problem.is_quiet(ctx.now()) => {
-                ctx.close_problem(id, |_| format!("had no failure since {}.", problem.reported_at))?;
+                ctx.close_problem(id, Incident::QuietSince(problem.reported_at))?;
             }
             Some(problem) => ctx.announce_problem(problem)?,
             None => {}
@@ -63,33 +61,11 @@ pub(super) fn dismiss<V: View>(ctx: &mut ApplyContext<'_, V>, id: &ProblemId) ->
     if Problem::read(&*ctx.staged, id)?.is_none() {
         return Err(Rejection::not_found(format!("problem {id} in namespace {:?}", id.namespace)).into());
     }
-    let text = format!("had a problem, which {} has dismissed.", ctx.by);
-    ctx.close_problem(id, |_| text)?;
+    ctx.close_problem(id, Incident::DismissedBy(ctx.by.clone()))?;
     Ok(Reply::Done)
 }
 
 impl<V: View> ApplyContext<'_, V> {
-    /// Describes a run that has just ended or was lost.
-    pub(super) fn report_of_run(&self, run: &Run) -> Result<Report, StorageFault> {
-        let verb = match run.state {
-            RunState::Finished => "finished",
-            RunState::Failed => "failed",
-            RunState::Terminated => "was cancelled",
-            _ => "was lost",
-        };
-        let mut text = format!("{verb} at {}", self.now());
-        text.extend(run.attempts.last().map(|attempt| format!(" on {}", attempt.worker)));
-        text.extend(run.ran_ms.map(|ms| format!(" after {}", format_approx_duration(ms))));
-        if run.state != RunState::Finished && !run.reason.is_empty() {
-            text += &format!(": {}", shortened_to(run.reason.trim_end_matches('.'), REASON_CHARS_MAX));
-        }
-        Ok(Report {
-            run: Some(run.id),
-            output: last_lines(&run.output_tail),
-            ..Report::for_task(&*self.staged, run.id.task, text + ".")?
-        })
-    }
-
     /// Counts a run that shows the health of its task and has finished, failed or is LOST. The caller writes `status`.
     pub(super) fn record_health(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         let recent = &mut status.recent;
@@ -97,8 +73,7 @@ impl<V: View> ApplyContext<'_, V> {
         if run.state == RunState::Finished {
             if std::mem::take(&mut recent.failures) > 0 {
                 let id = ProblemId::new(ProblemKind::Failing, &status.namespace, run.id.task);
-                let text = format!("has recovered: it {}", self.report_of_run(run)?.text);
-                self.close_problem(&id, |_| text)?;
+                self.close_problem(&id, Incident::Recovered(RunSummary::new(run, self.now())))?;
             }
             return Ok(());
         }
@@ -107,14 +82,12 @@ impl<V: View> ApplyContext<'_, V> {
         if recent.failures < status.policy.alert_after && status.kind != ScheduleKind::OneShot {
             return Ok(());
         }
-        let mut report = self.report_of_run(run)?;
-        if recent.failures > 1 {
-            report.text += &format!(" {} runs in a row have failed.", recent.failures);
-        }
-        report.text.extend(recent.finished_at.map(|at| format!(" Last success: {at}.")));
-        if run.state.is_lost() {
-            report.advice = format!("find out its outcome, and record it: `schedcli resolve {}`", run.id);
-        }
+        let incident = Incident::Failing {
+            run: RunSummary::new(run, self.now()),
+            failures: recent.failures,
+            last_success: recent.finished_at,
+        };
+        let report = Report::for_run(&*self.staged, run, incident)?;
         self.open_task_problem(ProblemKind::Failing, run.id.task, status, report)
     }
 
@@ -125,16 +98,12 @@ impl<V: View> ApplyContext<'_, V> {
         status: &TaskStatus,
         range: &MissedRange,
     ) -> Result<(), StorageFault> {
-        let MissedRange { first, last, count, reason } = range;
-        let text = match count {
-            _ if status.is_orphan => format!("runs no more: {reason}."),
-            1 => format!("missed its start at {first}: {reason}."),
-            _ => format!("missed {count} starts from {first} to {last}: {reason}."),
+        let incident = if status.is_orphan {
+            Incident::Orphaned(range.reason.clone())
+        } else {
+            Incident::Missed { range: range.clone(), can_backfill: status.kind == ScheduleKind::Periodic }
         };
-        let report = Report {
-            missed: (status.kind == ScheduleKind::Periodic).then_some((*first, *last)),
-            ..Report::for_task(&*self.staged, task, text)?
-        };
+        let report = Report::for_task(&*self.staged, task, incident)?;
         self.open_task_problem(ProblemKind::Missed, task, status, report)
     }
 
@@ -148,9 +117,9 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(());
         }
         let id = ProblemId::new(ProblemKind::Missed, &status.namespace, run.id.task);
-        let missed = Problem::read(&*self.staged, &id)?.and_then(|problem| problem.report.missed);
+        let missed = Problem::read(&*self.staged, &id)?.and_then(|problem| problem.report.backfill_range());
         if run.origin.is_current() || missed.is_some_and(|(_, last)| last == run.scheduled_at) {
-            self.close_problem(&id, |_| "runs again.".to_owned())?;
+            self.close_problem(&id, Incident::RunsAgain)?;
         }
         Ok(())
     }
@@ -159,7 +128,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn close_task_problems(&mut self, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
         if status.recent.failures > 0 || status.recent.missed_at.is_some() {
             for kind in [ProblemKind::Failing, ProblemKind::Missed] {
-                self.close_problem(&ProblemId::new(kind, &status.namespace, task), |_| "was removed.".to_owned())?;
+                self.close_problem(&ProblemId::new(kind, &status.namespace, task), Incident::TaskRemoved)?;
             }
         }
         Ok(())
@@ -177,12 +146,8 @@ impl<V: View> ApplyContext<'_, V> {
         }
         self.open_problem(ProblemId::for_task(kind, task, status), |count| {
             if let Some(queue) = status.shared_queue() {
-                report.text = match count {
-                    1 => format!("had a failure: {}", report.sentence()),
-                    _ => format!("had {count} failures. The newest: {}", report.sentence()),
-                };
-                report.name =
-                    if queue.is_empty() { "Tasks without a name".to_owned() } else { format!("Queue {queue}") };
+                report.queue = Some(queue.to_owned());
+                report.queue_failures = count;
             }
             report
         })
@@ -210,7 +175,7 @@ impl<V: View> ApplyContext<'_, V> {
         // Their incident would otherwise stay open for ever.
         for to in problem.receivers.iter().filter(|to| !due.receivers.contains(to)) {
             let mut notice = Notification::for_problem(to, &problem, Stage::Closed, now);
-            notice.report.text += " This problem goes on, but is no longer sent here.";
+            notice.report.is_rerouted = true;
             self.notify(&notice);
         }
         for to in due.receivers.iter().filter(|to| due.is_reminder || due.new.contains(to)) {
@@ -223,19 +188,18 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
-    /// Closes a problem if it is open. `text` gets its last report, and returns the text for its receivers.
+    /// Closes a problem if it is open, and tells its receivers how it has ended.
     pub(super) fn close_problem(
         &mut self,
         id: &ProblemId,
-        text: impl FnOnce(&Report) -> String,
+        ending: impl Into<Option<Incident>>,
     ) -> Result<(), StorageFault> {
         let Some(mut problem) = Problem::read(&*self.staged, id)? else {
             return Ok(());
         };
         self.delete(&id.key());
         self.meta.problems[id.kind as usize] -= 1;
-        let text = text(&problem.report);
-        problem.report = problem.report.into_closing(text);
+        problem.report = problem.report.into_closing(ending.into());
         for to in &problem.receivers {
             self.notify(&Notification::for_problem(to, &problem, Stage::Closed, self.now()));
         }

@@ -10,6 +10,7 @@ use crate::ids::{RunId, TaskId};
 use crate::limits::ITEMS_PER_COMMAND_MAX;
 use crate::problem::Problem;
 use crate::queue::{QueueCounter, QueueCounts};
+use crate::report::Incident;
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id};
 use crate::time::Timestamp;
 
@@ -34,10 +35,8 @@ pub(super) fn settle<V: View>(
     let more = failed.len() > ITEMS_PER_COMMAND_MAX;
     let is_in_vain = retries && failed.is_empty();
     if !more && !is_in_vain && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
-        let verb = if retries { "retried" } else { "dismissed" };
         for problem in Problem::of_queue(&*ctx.staged, namespace, queue)? {
-            let text = format!("had failures, which {} has {verb}.", ctx.by);
-            ctx.close_problem(&problem.id, |_| text)?;
+            ctx.close_problem(&problem.id, Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries })?;
         }
     }
     Ok(Reply::Count { count, more })

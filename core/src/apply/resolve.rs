@@ -4,10 +4,12 @@ use super::complete::restore_lost_run;
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
 use super::runs::{InitialRunState, end_attempt};
 use super::session::is_lease_expired;
-use crate::command::{LostRunOutcome, Reply};
+use crate::command::Reply;
 use crate::ids::RunId;
+use crate::ledger::LedgerLineContent;
+use crate::reason::RunReason;
 use crate::run::WaitReason::{Deferred, Delayed, Paused, Ready};
-use crate::run::{AttemptEnd, LedgerLineContent, RunState};
+use crate::run::{AttemptEnd, LostRunOutcome, RunState};
 use crate::tables::View;
 use crate::task::TaskState;
 
@@ -29,15 +31,10 @@ pub(super) fn resolve_lost_run<V: View>(
     };
     let old_status = ctx.status(id.task)?;
     let mut status = old_status.clone();
-    let by = if principal.is_empty() { "an operator" } else { principal };
-    let reason = format!("lost, resolved as {} by {by}", resolution.as_str());
+    let reason = RunReason::Resolved { outcome: resolution, by: principal.to_owned() };
     let mut new = old.clone();
     end_attempt(&mut new, token, AttemptEnd::Resolved);
-    let fact = LedgerLineContent::Resolved {
-        run: id,
-        resolution: resolution.as_str().to_owned(),
-        principal: principal.to_owned(),
-    };
+    let fact = LedgerLineContent::Resolved { run: id, resolution, principal: principal.to_owned() };
     ctx.append_ledger_line(id.task, &mut status, fact);
     match resolution {
         LostRunOutcome::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,

@@ -11,7 +11,7 @@ use crate::config::Config;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::run::RunState;
+use crate::reason::StopReason;
 use crate::tables::{Key, Table, View, decode_record};
 use crate::task::{RetentionCursor, RunOutcome, TaskStatus};
 use crate::time::Timestamp;
@@ -133,10 +133,9 @@ fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &T
         if ctx.is_command_change_limit_reached() {
             break;
         }
-        // No result was reported in all that time.
+        // The retention period has ended without a report, so the lost run fails.
         if let Some(run) = ctx.find_run(RunId::new(id, *number))? {
-            let reason = "lost, and no result was reported".to_owned();
-            ctx.end_run(&mut status, &run, run.clone(), RunState::Failed, reason)?;
+            ctx.stop_run(&mut status, &run, StopReason::NeverReported)?;
         }
     }
     if status.is_kept_for_name() {

@@ -5,6 +5,7 @@ use super::runs::InitialRunState;
 use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
+use crate::reason::{RequeueReason, RunReason};
 use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::{AttemptEnd, Run, RunState};
 use crate::tables::View;
@@ -79,17 +80,21 @@ pub(super) fn apply_changed_tries<V: View>(
         if done == 0 || !has_failed || old.state.is_terminal() {
             continue;
         }
-        let cause = old.reason.split_once(" failed: ").map_or(&*old.reason, |(_, cause)| cause);
         let mut new = old.clone();
+        if let RunReason::Requeued(RequeueReason::TryFailed { max, cause, .. }) = &mut new.reason {
+            *max = tries.max;
+            if done >= tries.max {
+                new.reason = RunReason::Failed(cause.clone());
+            }
+        }
         if done >= tries.max {
-            ctx.end_run(status, &old, new, RunState::Failed, cause.to_owned())?;
+            ctx.fail_run(status, &old, new.reason)?;
             continue;
         }
         if let RunState::Pending(Delayed { until }) = &mut new.state {
             let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
             *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
         }
-        new.reason = format!("try {done} of {} failed: {cause}", tries.max);
         ctx.set_run(id, Some(&old), Some(&new))?;
     }
     Ok(())
@@ -102,7 +107,7 @@ pub(super) fn begin_new_round(run: &mut Run) {
     run.snoozes = 0;
     run.snoozed_since = None;
     run.ended_at = None;
-    run.reason = "retried by an operator".into();
+    run.reason = RunReason::Retried;
 }
 
 pub(super) fn insert_sorted(numbers: &mut Vec<u64>, number: u64) {

@@ -3,13 +3,14 @@
 use super::ctx::{ApplyContext, HandlerError};
 use super::index::run_outcome;
 use crate::codec::Kind;
-use crate::command::{CalendarSkippedRange, LeaderHint, MissedRange};
+use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, TaskId};
+use crate::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
 use crate::limits;
+use crate::reason::{NoRunReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed};
-use crate::run::{Attempt, AttemptEnd, LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
-use crate::schedule::format_duration;
+use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunState};
 use crate::session::Session;
 use crate::tables::{Key, Table, View, decode_u64};
 use crate::task::{
@@ -86,7 +87,7 @@ impl<V: View> ApplyContext<'_, V> {
             status.caught_up_at = Some(until);
             if until > now {
                 run.state = RunState::Pending(Delayed { until });
-                run.reason = format!("missed runs start at least {} apart", format_duration(every));
+                run.reason = RunReason::CatchUpInterval(every);
                 return Ok(());
             }
         }
@@ -137,7 +138,7 @@ impl<V: View> ApplyContext<'_, V> {
         old: &Run,
         mut new: Run,
         state: RunState,
-        reason: String,
+        reason: RunReason,
     ) -> Result<(), StorageFault> {
         debug_assert!(state.is_terminal());
         if state != RunState::Terminated {
@@ -292,27 +293,34 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(())
     }
 
-    /// Stops a run, which then ends in the state `end`: immediately if no session holds it, otherwise through its worker. The caller writes
-    /// `status`.
+    /// Fails a run that no worker holds. The caller writes `status`.
+    pub(super) fn fail_run(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+        reason: RunReason,
+    ) -> Result<(), StorageFault> {
+        self.end_run(status, run, run.clone(), RunState::Failed, reason)
+    }
+
+    /// Stops a run: at once if it waits or is lost, and otherwise through its worker or its children. The caller writes `status`.
     pub(super) fn stop_run(
         &mut self,
         status: &mut TaskStatus,
         old: &Run,
-        end: RunState,
-        reason: &str,
+        stop: StopReason,
     ) -> Result<(), StorageFault> {
-        if old.state == RunState::Expanded {
-            return self.stop_parent(status, old, end, reason);
+        let reason = RunReason::Stopped(stop);
+        let attempt = old.state.current_attempt_and_session();
+        if attempt.is_none() && old.state != RunState::Expanded {
+            return self.end_run(status, old, old.clone(), stop.end_state(), reason);
         }
-        let Some((token, session)) = old.state.current_attempt_and_session() else {
-            return self.end_run(status, old, old.clone(), end, reason.to_owned());
-        };
         if old.stopping.is_none() {
-            let mut new = old.clone();
-            new.stopping = Some(end);
-            new.reason = reason.to_owned();
-            self.set_run(old.id, Some(old), Some(&new))?;
+            self.set_run(old.id, Some(old), Some(&Run { stopping: Some(stop), reason, ..old.clone() }))?;
         }
+        let Some((token, session)) = attempt else {
+            return self.stop_parent(status, old, stop);
+        };
         self.emit_effect(LeaderHint::Kill { run: old.id, token, session });
         Ok(())
     }
@@ -327,13 +335,7 @@ impl<V: View> ApplyContext<'_, V> {
         status.last_scheduled = status.last_scheduled.max(Some(range.last));
         status.occurrences += range.count;
         status.recent.missed_at = Some(self.now());
-        let fact = LedgerLineContent::Missed {
-            first: range.first,
-            last: range.last,
-            count: range.count,
-            reason: range.reason.clone(),
-        };
-        self.append_ledger_line(task, status, fact);
+        self.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()));
         self.record_outcome_without_run(task, status, (range.first, range.last, range.count), OccurrenceOutcome::Missed)
     }
 
@@ -349,22 +351,13 @@ impl<V: View> ApplyContext<'_, V> {
             Some(number) => self.get::<LedgerLine>(&Key::Ledger(task, number), Kind::LedgerLine)?,
             None => None,
         };
-        let mut fact = LedgerLineContent::Closed {
-            first: range.first,
-            last: range.last,
-            count: range.count,
-            calendar: range.calendar.clone(),
-        };
-        if let Some(LedgerLineContent::Closed { first, last, count, calendar }) = newest.map(|line| line.fact)
-            && status.last_scheduled == Some(last)
-            && calendar == range.calendar
+        let mut merged = range.clone();
+        if let Some(LedgerLineContent::Closed(earlier)) = newest.map(|line| line.fact)
+            && status.last_scheduled == Some(earlier.last)
+            && earlier.calendar == range.calendar
         {
-            fact = LedgerLineContent::Closed {
-                first,
-                last: range.last,
-                count: count.saturating_add(range.count),
-                calendar,
-            };
+            merged.first = earlier.first;
+            merged.count = earlier.count.saturating_add(range.count);
             status.ledger_lines -= 1;
         }
         status.last_scheduled = status.last_scheduled.max(Some(range.last));
@@ -372,7 +365,7 @@ impl<V: View> ApplyContext<'_, V> {
         self.meta.skipped = self.meta.skipped.saturating_add(range.count);
         self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(range.count);
         status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, range.count);
-        self.append_ledger_line(task, status, fact);
+        self.append_ledger_line(task, status, LedgerLineContent::Closed(merged));
         self.record_outcome_without_run(
             task,
             status,
@@ -387,7 +380,7 @@ impl<V: View> ApplyContext<'_, V> {
         task: TaskId,
         status: &mut TaskStatus,
         scheduled_at: Timestamp,
-        reason: String,
+        reason: NoRunReason,
     ) {
         self.append_ledger_line(task, status, LedgerLineContent::Skipped { scheduled_at, reason });
     }

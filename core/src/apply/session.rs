@@ -1,6 +1,6 @@
 //! Worker sessions: opened, reopened with the same journal, expired, closed.
 
-use super::complete::{handle_worker_loss, is_result_recorded};
+use super::complete::{is_result_recorded, reclaim_run};
 use super::ctx::{ApplyContext, HandlerError};
 use super::worker::{delete_absent, find_absent, remember_absent};
 use crate::access::Principal;
@@ -9,10 +9,12 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
+use crate::reason::{Cause, RunReason};
 use crate::run::WaitReason::{Blocked, Ready};
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, decode_run};
+use crate::time::Timestamp;
 use crate::{hash, lease, limits};
 use std::collections::BTreeSet;
 
@@ -110,7 +112,7 @@ fn resume_lost_attempt<V: View>(
     let old = run.clone();
     run.take_back_loss(token);
     run.state = RunState::Running { token, session: id };
-    (run.tries, run.has_left_group, run.reason) = (run.tries + 1, false, String::new());
+    (run.tries, run.has_left_group, run.reason) = (run.tries + 1, false, RunReason::None);
     if let Some(last) = run.attempts.last_mut() {
         last.ended = None;
     }
@@ -224,15 +226,25 @@ pub(super) fn expire<V: View>(
     bound: AttemptToken,
     silent_ms: u64,
 ) -> Result<Reply, HandlerError> {
-    let mut session = load_session_unless_reopened(ctx, id, bound)?;
-    // A restore ends all leases with an endless silence, although the worker was in contact until the backup.
-    let ago_ms = if silent_ms == u64::MAX { 0 } else { silent_ms.min(lease::MAX_MS) };
-    let mut silence = session.silence.unwrap_or(WorkerContactLoss {
-        since: ctx.now().plus_millis(-i64::try_from(ago_ms).unwrap_or(0)),
-        ms: 0,
-        next_ms: u64::MAX,
-        resume: None,
-    });
+    let session = load_session_unless_reopened(ctx, id, bound)?;
+    let since = ctx.now().plus_millis(-i64::try_from(silent_ms.min(lease::MAX_MS)).unwrap_or(0));
+    end_leases(ctx, id, session, since, silent_ms)
+}
+
+/// Ends all leases of a session in a restored backup, in the same bounded steps. Its worker was in contact until the backup.
+pub(super) fn abandon<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId) -> Result<Reply, HandlerError> {
+    end_leases(ctx, id, load_session(ctx, id)?, ctx.now(), u64::MAX)
+}
+
+/// Ends the leases that are shorter than `silent_ms`. The worker's last contact was at `since`.
+fn end_leases<V: View>(
+    ctx: &mut ApplyContext<'_, V>,
+    id: SessionId,
+    mut session: Session,
+    since: Timestamp,
+    silent_ms: u64,
+) -> Result<Reply, HandlerError> {
+    let mut silence = session.silence.unwrap_or(WorkerContactLoss { since, ms: 0, next_ms: u64::MAX, resume: None });
     silence.ms = silence.ms.max(silent_ms);
     let from = silence.resume.take();
     if from.is_none() {
@@ -252,7 +264,7 @@ pub(super) fn expire<V: View>(
         if ends_ms > silence.ms {
             silence.next_ms = silence.next_ms.min(ends_ms);
         } else {
-            reclaim_run(ctx, &run, token, "its worker was silent until its lease expired")?;
+            reclaim_run(ctx, &run, token, Cause::LeaseExpired)?;
             count += 1;
         }
     }
@@ -283,7 +295,7 @@ pub(super) fn close<V: View>(
             break;
         }
         let (run, token) = held_run(ctx, *run)?;
-        reclaim_run(ctx, &run, token, "its worker has left")?;
+        reclaim_run(ctx, &run, token, Cause::WorkerLeft)?;
         count += 1;
     }
     close_or_remove(ctx, id, session)?;
@@ -311,18 +323,6 @@ fn held_run<V: View>(ctx: &ApplyContext<'_, V>, id: RunId) -> Result<(Run, Attem
     let run = ctx.find_run(id)?;
     let held = run.and_then(|run| run.state.current_attempt_and_session().map(|(token, _)| (run, token)));
     held.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
-}
-
-fn reclaim_run<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    run: &Run,
-    token: AttemptToken,
-    reason: &str,
-) -> Result<(), HandlerError> {
-    let old_status = ctx.status(run.id.task)?;
-    let mut status = old_status.clone();
-    handle_worker_loss(ctx, &mut status, run, run.clone(), token, reason)?;
-    Ok(ctx.set_status(run.id.task, Some(&old_status), Some(&status))?)
 }
 
 /// Deletes a session without runs. Any other gets no new ones. Returns whether it stays.

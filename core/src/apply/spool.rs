@@ -6,10 +6,11 @@ use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply, SpoolAction, SpoolOp, SpoolReleaseItem};
 use crate::error::Rejection;
 use crate::ids::TaskId;
+use crate::ledger::{LedgerLineContent, SpoolFailure};
 use crate::limits;
-use crate::run::LedgerLineContent;
+use crate::reason::NoRunReason;
 use crate::tables::{Key, View};
-use crate::task::{NextRun, TaskState};
+use crate::task::{NextRun, OverlapPolicy, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Applies the oldest operations, in order, with the run times that the leader recomputed.
@@ -68,12 +69,25 @@ fn apply_operation<V: View>(ctx: &mut ApplyContext<'_, V>, op: &SpoolOp, next: N
                 return Ok(());
             };
             let mut status = old.clone();
-            let reason = format!("{}: {reject}", op.action.kind());
-            ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed { reason });
+            let failure = match op.action {
+                SpoolAction::Dequeue { .. } => SpoolFailure::Dequeue,
+                _ => SpoolFailure::Run(reason_against_manual_run(&old, &reject)),
+            };
+            ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed(failure));
             ctx.set_status(id, Some(&old), Some(&status))?;
             Ok(())
         }
         Err(fault) => Err(fault),
+    }
+}
+
+/// Returns why a manual run was rejected. The rejection itself is a sentence, which must not be stored.
+fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRunReason {
+    match status.regular_runs(&status.live).chain(status.regular_runs(&status.deferred)).next() {
+        _ if status.state == TaskState::Terminated => NoRunReason::Dequeued,
+        _ if matches!(rejection, Rejection::Overloaded { .. }) => NoRunReason::TooManyRuns,
+        Some(run) if status.policy.task_overlap() == OverlapPolicy::Skip => NoRunReason::Overlap(run),
+        _ => NoRunReason::OneQueued,
     }
 }
 

@@ -7,6 +7,7 @@ use crate::command::{LeaderHint, Reply, SpoolAction};
 use crate::config::Config;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
+use crate::reason::StopReason;
 use crate::run::RunOrigin;
 use crate::schedule::Schedule;
 use crate::tables::{Key, View};
@@ -106,7 +107,7 @@ pub(super) fn queue_task<V: View>(
         // The task's only occurrence waits for earlier runs, instead of being skipped.
         let place = ctx.place_run(id, status, &new.origin)?;
         let run = ctx.create_run(id, status, new, place)?;
-        ctx.replace_runs(status, run, "replaced by a later run")?;
+        ctx.replace_runs(status, run, StopReason::Replaced)?;
         status.state = TaskState::Running;
     }
     Ok(())

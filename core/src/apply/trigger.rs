@@ -5,6 +5,7 @@ use super::runs::NewRun;
 use crate::command::{CommandWithOrigin, Reply, SpoolAction};
 use crate::error::Rejection;
 use crate::ids::{RequestKey, TaskId, TaskRef};
+use crate::reason::StopReason;
 use crate::run::RunOrigin;
 use crate::tables::View;
 use crate::task::{TaskState, TaskStatus};
@@ -39,7 +40,7 @@ pub(super) fn trigger_now<V: View>(
     let mut status = old.clone();
     let new = NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
     let run = ctx.create_run(id, &mut status, new, place)?;
-    ctx.replace_runs(&mut status, run, "replaced by a manual run")?;
+    ctx.replace_runs(&mut status, run, StopReason::ReplacedManually)?;
     ctx.update_task_state(&mut status, None);
     ctx.set_status(id, Some(&old), Some(&status))?;
     Ok(Reply::Run { run: Some(run), task: id })

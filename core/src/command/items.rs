@@ -1,6 +1,7 @@
 //! Items of the leader's batched commands.
 
 use crate::ids::{RunId, SessionId, TaskId};
+use crate::ledger::{CalendarSkippedRange, MissedRange};
 use crate::task::NextRun;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -24,32 +25,6 @@ pub struct FireItem {
     pub closed: Option<CalendarSkippedRange>,
     /// Calendar generation that the leader saw; ignored for tasks without calendars.
     pub calendars: u64,
-}
-
-/// Due occurrences that are skipped because of a calendar.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct CalendarSkippedRange {
-    /// First occurrence.
-    pub first: Timestamp,
-    /// Last occurrence.
-    pub last: Timestamp,
-    /// Number of occurrences.
-    pub count: u64,
-    /// Name of the calendar.
-    pub calendar: String,
-}
-
-/// Due occurrences that do not run.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub struct MissedRange {
-    /// First occurrence.
-    pub first: Timestamp,
-    /// Last occurrence.
-    pub last: Timestamp,
-    /// Number of occurrences.
-    pub count: u64,
-    /// Reason.
-    pub reason: String,
 }
 
 /// Occurrences that are due but not fired when a task gets another schedule.

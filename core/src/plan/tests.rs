@@ -223,7 +223,7 @@ fn occurrences_during_a_pause_are_reported_as_missed() {
     status.pause = Some(crate::task::Pause { note: "repairs".into(), until: None, since: t(95) });
     let range = paused_range(&status, t(131)).expect("a range");
     assert_eq!((range.first, range.last, range.count), (t(100), t(130), 4));
-    assert_eq!(range.reason, "paused: repairs");
+    assert_eq!(range.explanation(), "paused: repairs");
     assert_eq!(paused_range(&status, t(99)), None, "nothing was due");
 }
 
@@ -284,7 +284,7 @@ fn large_count_is_used_up_exactly_by_a_long_pause() {
         status.bounds.count = count;
         let range =
             missed_during_pause(&status, &mut Occurrences::new(&recurrence, &none), t(15_000)).expect("a range");
-        assert_eq!((range.last, range.count, range.reason.as_str()), expected);
+        assert_eq!((range.last, range.count, range.explanation().as_str()), expected);
     }
 }
 

@@ -4,10 +4,11 @@ use sched_core::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Ri
 use sched_core::calendar::CalendarSpec;
 use sched_core::call::Call;
 use sched_core::channel::Format;
-use sched_core::command::{AccessChange, LostRunOutcome};
+use sched_core::command::AccessChange;
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
 use sched_core::problem::{ProblemId, ProblemKind};
+use sched_core::run::LostRunOutcome;
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, TaskSpec};
 use sched_core::{Command, NodeId, RunId, TaskId, Timestamp};

@@ -23,7 +23,8 @@ pub(super) fn commands() -> Vec<Command> {
         result: vec![2],
         usage: Some(ResourceUsage { cpu_ms: 7, memory_peak_bytes: 4096 }),
     };
-    let missed = MissedRange { first: t(1), last: t(2), count: 2, reason: "old".into() };
+    let missed =
+        MissedRange { first: t(1), last: t(2), count: 2, is_count_exact: true, reason: NoRunReason::BeyondGrace };
     let fire = FireItem {
         task: TaskId(1),
         generation: 2,
@@ -68,7 +69,13 @@ pub(super) fn commands() -> Vec<Command> {
             task,
             generation: 2,
             next: NextRun::Never,
-            paused: Some(MissedRange { first: t(1), last: t(2), count: 3, reason: "paused".into() }),
+            paused: Some(MissedRange {
+                first: t(1),
+                last: t(2),
+                count: 3,
+                is_count_exact: true,
+                reason: NoRunReason::BeyondGrace,
+            }),
         },
         Command::ClearSpool { upto: 9 },
         Command::Shutdown { message: "m".into() },
@@ -104,6 +111,7 @@ pub(super) fn commands() -> Vec<Command> {
             temporary: false,
         },
         Command::SessionExpire { session: SESSION, bound: TOKEN, silent_ms: 11_000 },
+        Command::SessionAbandon { session: SESSION },
         Command::SessionClose { session: SESSION, bound: TOKEN, kept: [RUN].into() },
         Command::DrainWorker { worker: "w".into(), note: "disk".into() },
         Command::UndrainWorker { worker: "w".into() },
@@ -123,7 +131,13 @@ pub(super) fn commands() -> Vec<Command> {
             policy: Box::new(policy()),
             next: Some(NextRun::At(t(5))),
             due: Some(sched_core::command::DueOccurrences {
-                range: MissedRange { first: t(1), last: t(3), count: 2, reason: "paused".into() },
+                range: MissedRange {
+                    first: t(1),
+                    last: t(3),
+                    count: 2,
+                    is_count_exact: true,
+                    reason: NoRunReason::BeyondGrace,
+                },
                 handled: 4,
             }),
         },

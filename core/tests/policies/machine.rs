@@ -3,8 +3,9 @@
 use crate::{GRACE, INTERVAL, Outcome, World};
 use sched_core::codec::{Kind, decode};
 use sched_core::command::AssignItem;
+use sched_core::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::plan::plan_fire;
-use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunResult, Verdict};
+use sched_core::run::{Run, RunResult, Verdict};
 use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::tables::{Key, MemTables, Table, View, read_record};
 use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, OverlapPolicy, Policy, TaskSpec, TaskStatus};
@@ -157,7 +158,7 @@ impl World for Machine {
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 100_000).expect("readable") {
             let line: LedgerLine = decode(Kind::LedgerLine, &value).expect("a line");
             match line.fact {
-                LedgerLineContent::Missed { first, last, count, .. } => {
+                LedgerLineContent::Missed(MissedRange { first, last, count, .. }) => {
                     outcome.missed.push((first.as_millis(), last.as_millis(), count));
                 }
                 LedgerLineContent::Skipped { scheduled_at, .. } => outcome.skipped.push(scheduled_at.as_millis()),

@@ -8,15 +8,18 @@ use crate::state::{self, Kind, Origin, Outcome, OutcomeKind, Phase, RunKey, Stat
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::Calendar;
 use sched_core::codec::{self, Kind as Record};
-use sched_core::command::{DueOccurrences, FireItem, LeaderHint, MissedRange, SpoolAction, SpoolOp};
+use sched_core::command::{DueOccurrences, FireItem, LeaderHint, SpoolAction, SpoolOp};
 use sched_core::explain::{NextOccurrenceFacts, explain_task};
 use sched_core::ids::TaskRef;
+use sched_core::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::notice::{Event, Notification, Stage};
 use sched_core::outcomes::outcome_at;
 use sched_core::plan::{self, WorkerRequirements};
+use sched_core::reason::NoRunReason;
+use sched_core::report::Incident;
 use sched_core::revisions::read_revisions;
 use sched_core::run::WaitReason::{Absent, Blocked, Delayed, Needing, Ready};
-use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunOrigin, RunState};
+use sched_core::run::{Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry};
@@ -182,7 +185,7 @@ impl Records {
         let notifications = self.all::<Notification>(Table::Notices, Key::notices_range_from(0), Record::Notice);
         let event = |(_, notification): (_, Notification)| match notification.event {
             Event::Problem { id, stage: Stage::Closed, .. }
-                if notification.report.text.starts_with("has recovered") =>
+                if matches!(notification.report.incident, Incident::Recovered(_)) =>
             {
                 Some((id.subject.parse().ok()?, "recovery"))
             }
@@ -488,14 +491,20 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
 }
 
 fn show_line(line: LedgerLineContent) -> Option<Outcome> {
+    use NoRunReason::*;
     let (first, last, count, kind) = match line {
         // This line is about a task that a follower has lost, and not about a run.
-        LedgerLineContent::Missed { reason, .. } if reason.starts_with("task ") && !reason.starts_with("task was") => {
+        LedgerLineContent::Missed(MissedRange {
+            reason: UpstreamDeleted(_) | UpstreamRunsOnce(_) | UpstreamFull(_) | UpstreamOutcome(..) | UpstreamEnded(..),
+            ..
+        }) => {
             return None;
         }
-        LedgerLineContent::Missed { first, last, count, .. } => (first, last, count, OutcomeKind::Missed),
-        LedgerLineContent::Closed { first, last, count, .. } => (first, last, count, OutcomeKind::Skipped),
-        LedgerLineContent::Skipped { scheduled_at: at, reason } if reason.contains("overlap") => {
+        LedgerLineContent::Missed(MissedRange { first, last, count, .. }) => (first, last, count, OutcomeKind::Missed),
+        LedgerLineContent::Closed(CalendarSkippedRange { first, last, count, .. }) => {
+            (first, last, count, OutcomeKind::Skipped)
+        }
+        LedgerLineContent::Skipped { scheduled_at: at, reason: Overlap(_) | OneQueued | Unserved(_) } => {
             (at, at, 1, OutcomeKind::Overlap)
         }
         LedgerLineContent::Skipped { scheduled_at: at, .. } => (at, at, 1, OutcomeKind::Skipped),

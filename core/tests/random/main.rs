@@ -18,13 +18,13 @@ use rng::Rng;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::check::Checker;
 use sched_core::codec::{Kind, decode, encode};
-use sched_core::command::{
-    AssignItem, CalendarSkippedRange, FireItem, LostRunOutcome, MissedRange, SpoolOp, SpoolReleaseItem,
-};
+use sched_core::command::{AssignItem, FireItem, SpoolOp, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::fleet::select_workers;
 use sched_core::ids::TaskRef;
-use sched_core::run::Run;
+use sched_core::ledger::{CalendarSkippedRange, MissedRange};
+use sched_core::reason::NoRunReason;
+use sched_core::run::{LostRunOutcome, Run};
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
 use sched_core::tables::{
     Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
@@ -198,7 +198,8 @@ impl World {
                 first: cursor,
                 last: cursor,
                 count: 1,
-                reason: "random".into(),
+                is_count_exact: true,
+                reason: NoRunReason::BeyondGrace,
             });
             if missed.is_some() {
                 runs.remove(0);

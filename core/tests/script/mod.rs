@@ -11,14 +11,16 @@ mod words;
 
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::SourceStatus;
-use sched_core::codec::{Kind, decode};
-use sched_core::command::{AssignItem, LostRunOutcome};
+use sched_core::codec::{Kind, decode, encode};
+use sched_core::command::AssignItem;
 use sched_core::config::{Config, setting_keys};
-use sched_core::run::{LedgerLine, Run, RunResult, Verdict};
+use sched_core::ledger::LedgerLine;
+use sched_core::reason::RunReason;
+use sched_core::run::{LostRunOutcome, Run, RunResult, Verdict};
 use sched_core::session::Session;
 use sched_core::tables::{
-    Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_ready_list_key, decode_run,
-    decode_source_status, decode_task, read_record,
+    Change, Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_ready_list_key,
+    decode_run, decode_source_status, decode_task, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 use sched_core::{
@@ -31,6 +33,8 @@ use std::fmt::Write;
 use words::*;
 
 pub(crate) struct ScriptRunner {
+    /// All entries so far, as far as they are text.
+    log: String,
     tables: MemTables,
     index: u64,
     term: u64,
@@ -67,6 +71,7 @@ impl ScriptRunner {
     pub(crate) fn new() -> Self {
         let now = Timestamp::from_millis(1000);
         Self {
+            log: String::new(),
             tables: MemTables::new(),
             index: 0,
             term: 1,
@@ -168,6 +173,12 @@ impl ScriptRunner {
         let position = LogPosition { index: self.index, term: self.term };
         let outcomes = apply_entry(&mut staged, position, &entry).expect("tables in memory have no faults");
         let changes = staged.into_changes();
+        self.log += &String::from_utf8_lossy(&encode(Kind::Entry, &entry));
+        for change in &changes {
+            if let Change::Put { value, .. } = change {
+                assert_no_sentence_composed(value, &self.log);
+            }
+        }
         self.tables.write(changes);
         for (outcome, worker) in outcomes.iter().zip(workers) {
             self.releaser.note_effects(&outcome.effects);
@@ -395,6 +406,7 @@ impl ScriptRunner {
                 let silent_ms = line.number("silent").unwrap_or(11_000);
                 Command::SessionExpire { session, bound, silent_ms }
             }
+            "abandon" => Command::SessionAbandon { session: self.session_and_open_token(line, word(0)).0 },
             "searched-again" => Command::SearchedAgain {
                 task: TaskId(word(0).parse().expect("task id")),
                 generation,
@@ -531,7 +543,7 @@ impl ScriptRunner {
                 } else {
                     format!(" result={}", String::from_utf8_lossy(&run.result))
                 },
-                if run.reason.is_empty() { String::new() } else { format!(" ({})", run.reason) },
+                if run.reason == RunReason::None { String::new() } else { format!(" ({})", run.reason) },
             );
         }
         let meta: SchedulerMetadata = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
@@ -611,6 +623,21 @@ impl ScriptRunner {
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 1000).expect("readable") {
             let line: LedgerLine = decode(Kind::LedgerLine, &value).expect("ledger line");
             let _ = writeln!(out, "  {} {:?}", line.at.as_millis(), line.fact);
+        }
+    }
+}
+
+/// Fails if a record contains words in a row that did not arrive in the log: another release could word them differently.
+fn assert_no_sentence_composed(record: &[u8], log: &str) {
+    // The names of objects in the audit log are a documented format, because its hash chain is computed over them.
+    if record.first() == Some(&(Kind::AuditLine as u8)) {
+        return;
+    }
+    for phrase in String::from_utf8_lossy(record).split(|c: char| !c.is_ascii_lowercase() && c != ' ') {
+        // A length or a checksum beside a string can look like letters, so only the letters around each space count.
+        for (space, _) in phrase.match_indices(' ') {
+            let words = space.checked_sub(3).and_then(|from| phrase.get(from..space + 4));
+            assert!(words.is_none_or(|words| log.contains(words)), "`apply` has composed {phrase:?}; store a value");
         }
     }
 }

@@ -1,9 +1,11 @@
 //! Parses the lines of a script.
 
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::command::{CalendarSkippedRange, DueOccurrences, FireItem, MissedRange, SpoolReleaseItem};
+use sched_core::command::{DueOccurrences, FireItem, SpoolReleaseItem};
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
+use sched_core::ledger::{CalendarSkippedRange, MissedRange};
+use sched_core::reason::NoRunReason;
 use sched_core::schedule::{Bounds, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::session::JournalPosition;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicyField, PolicySpec, TaskSpec};
@@ -237,7 +239,8 @@ pub(super) fn missed_range(text: &str) -> MissedRange {
         first: parse_timestamp(first),
         last: parse_timestamp(last),
         count: count.parse().expect("count"),
-        reason: "test".into(),
+        is_count_exact: true,
+        reason: NoRunReason::BeyondGrace,
     }
 }
 

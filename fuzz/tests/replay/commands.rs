@@ -2,9 +2,11 @@
 
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::CalendarSpec;
-use sched_core::command::{AssignItem, FireItem, LostRunOutcome, MissedRange, SpoolReleaseItem};
+use sched_core::command::{AssignItem, FireItem, SpoolReleaseItem};
 use sched_core::ids::TaskRef;
-use sched_core::run::{RunResult, Verdict};
+use sched_core::ledger::MissedRange;
+use sched_core::reason::NoRunReason;
+use sched_core::run::{LostRunOutcome, RunResult, Verdict};
 use sched_core::schedule::{Interval, Schedule};
 use sched_core::tables::{MemTables, StagedView};
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicySpec, TaskSpec};
@@ -115,7 +117,13 @@ fn assign(task: u64) -> Command {
 pub(crate) fn one_of_each_kind() -> Vec<Command> {
     let (a, d) = (TaskRef::Id(TaskId(1)), TaskRef::Id(TaskId(4)));
     let (spec, policy) = task("a", every_second(), "at-most-once");
-    let range = MissedRange { first: timestamp(NOW), last: timestamp(NOW + 5_000), count: 6, reason: "late".into() };
+    let range = MissedRange {
+        first: timestamp(NOW),
+        last: timestamp(NOW + 5_000),
+        count: 6,
+        is_count_exact: true,
+        reason: NoRunReason::BeyondGrace,
+    };
     let mut all = setup_commands();
     all.extend([
         fire(1, NOW + 1_000),
@@ -152,6 +160,7 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::ResetClock { to: timestamp(NOW - 1) },
         Command::SetZoneData { version: "2026f".into() },
         Command::SessionExpire { session: SESSION, bound: token(2), silent_ms: 11_000 },
+        Command::SessionAbandon { session: SESSION },
         Command::SessionClose { session: SESSION, bound: token(2), kept: Default::default() },
         Command::AssignSubmitted { session: SESSION },
         Command::Retain { expired: vec![TaskId(1)], oldest: vec![TaskId(2)], requests_until: timestamp(NOW) },

@@ -9,7 +9,8 @@ use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::Calendar;
 use sched_core::codec::{self, Kind};
 use sched_core::command::{SpoolOp, StoredReply};
-use sched_core::run::{LedgerLine, Run};
+use sched_core::ledger::LedgerLine;
+use sched_core::run::Run;
 use sched_core::schedule::{
     DstPolicy, NextOccurrence, Recurrence, Schedule, Zones, explain, format_duration, parse_duration,
 };

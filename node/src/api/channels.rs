@@ -98,7 +98,7 @@ fn to_wire(view: &impl View, channel: Channel) -> v1::Channel {
     let problem = Problem::read(view, &ProblemId::new(ProblemKind::Undelivered, "", &channel.name)).or_stop();
     v1::Channel {
         is_default: Config::read(view).or_stop().default_channels().contains(&channel.name),
-        problem: problem.map(|problem| problem.report.text).unwrap_or_default(),
+        problem: problem.map(|problem| problem.report.message()).unwrap_or_default(),
         name: channel.name,
         format: channel.format.as_str().to_owned(),
         destination: channel.destination,

@@ -297,7 +297,7 @@ fn report_problems((view, access): (&impl View, &Access), findings: &mut Finding
     for problem in open.iter().filter(|problem| !problems::is_alarm_of(problem, &leader::alarms::KINDS_FOUND_BY_CHECK))
     {
         let severity = if problem.id.namespace.is_empty() { Severity::Error } else { Severity::Warning };
-        findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice);
+        findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice());
     }
     if omitted > 0 {
         findings.warn("problems", format!("{omitted} more problems are open"), "");

@@ -82,16 +82,16 @@ pub(super) fn add_open(status: &mut StatusReply, view: &impl View, access: &Acce
             kind: id.kind.as_str().to_owned(),
             can_dismiss: !ProblemKind::OBSERVED.contains(&id.kind) && !id.namespace.is_empty(),
             namespace: id.namespace,
-            name: report.name,
-            text: report.text,
-            advice: report.advice,
-            output: report.output,
+            name: report.subject(),
+            text: report.message(),
+            advice: report.advice(),
+            output: report.last_lines(),
             since_unix_ms: Some(since.as_millis()),
             task: report.task.map(|task| task.0),
             can_retry: run.as_ref().is_some_and(|run| run.state == RunState::Failed),
             run: run.map(|run| v1::RunId { task: run.id.task.0, number: run.id.number }),
-            first_missed_unix_ms: report.missed.map(|(first, _)| first.as_millis()),
-            last_missed_unix_ms: report.missed.map(|(_, last)| last.as_millis()),
+            first_missed_unix_ms: report.backfill_range().map(|(first, _)| first.as_millis()),
+            last_missed_unix_ms: report.backfill_range().map(|(_, last)| last.as_millis()),
         });
     }
     Ok(())

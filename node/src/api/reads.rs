@@ -16,10 +16,11 @@ use sched_core::codec::Kind;
 use sched_core::explain::{self, NextOccurrenceFacts};
 use sched_core::fleet::find_worker_absence;
 use sched_core::ids::{RunId, TaskId, TaskRef};
+use sched_core::ledger::LedgerLine;
 use sched_core::limits::LEDGER_LINES_MAX;
 use sched_core::needs::{PairingInputs, needed_runs};
 use sched_core::run::WaitReason::Absent;
-use sched_core::run::{LedgerLine, Run, RunState};
+use sched_core::run::{Run, RunState};
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{Key, Table, View, decode_record};
 use sched_core::task::{NextRun, Task, TaskStatus, catch_panic, compile_schedule};
@@ -102,7 +103,7 @@ pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskI
     shown.needs = needed_runs(view, run).or_stop().into_iter().map(to_wire::run_id).collect();
     let session = run.state.current_attempt_and_session().and_then(|(_, id)| state::session(view, id).or_stop());
     let note = match run.state {
-        RunState::Pending(Absent { .. }) => find_worker_absence(view, run).or_stop().map(|absence| absence.reason),
+        RunState::Pending(Absent { .. }) => find_worker_absence(view, run).or_stop().map(|absence| absence.to_string()),
         _ => session.and_then(|session| session.no_contact_message()),
     };
     if let Some(no_contact) = note {

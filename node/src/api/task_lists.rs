@@ -25,7 +25,7 @@ use sched_core::tables::{
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
-use sched_proto::convert::from_wire;
+use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
 use std::collections::BTreeMap;
@@ -498,12 +498,7 @@ fn occurrences_missed_during_pause(
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         missed_during_pause(status, &mut Occurrences::new(&recurrence, &calendars), now)
     };
-    Ok(catch_panic(search).flatten().map(|range| v1::LedgerMissed {
-        first_unix_ms: range.first.as_millis(),
-        last_unix_ms: range.last.as_millis(),
-        count: range.count,
-        reason: range.reason,
-    }))
+    Ok(catch_panic(search).flatten().as_ref().map(to_wire::missed_range))
 }
 
 #[cfg(test)]

@@ -15,7 +15,7 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::ids::TaskId;
-use sched_core::run::LedgerLine;
+use sched_core::ledger::LedgerLine;
 use sched_core::tables::{Key, View, read_record};
 use sched_core::text::truncate_for_message;
 use sched_proto::convert::{from_wire, to_wire};

@@ -28,7 +28,8 @@ use sched_core::codec::Kind;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
 use sched_core::notice::{Event, Notification, Stage};
-use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::report::Report;
 use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
@@ -350,14 +351,12 @@ async fn record_receiver(
         // One log entry a minute is enough for a receiver that refuses every run.
         (Some(_), Some(..60_000)) => return,
         (Some(failure), _) => {
-            let report = Report {
-                name: describe_receiver(to),
-                text: format!("does not accept notifications: {}", failure.status),
-                // Lists of channels and warnings show only the text. The problem of a channel is for those with access to all namespaces.
-                output: failure.body,
-                advice: "check its address and format, and whether the nodes can reach it; or stop using it, and dismiss this problem".to_owned(),
-                ..Report::default()
-            };
+            let message = format!("does not accept notifications: {}", failure.status);
+            let advice = "check its address and format, and whether the nodes can reach it; \
+                          or stop using it, and dismiss this problem";
+            let report = Report { name: Some(describe_receiver(to)), ..Report::observed(message, advice) };
+            // The body stays out of the message, which lists of channels and warnings show to callers with fewer rights.
+            let report = report.with_output(failure.body.as_bytes());
             open.push((id, report));
         }
     }
@@ -388,7 +387,7 @@ pub(super) async fn send_directly(
 pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, String> {
     let name = &channel.name;
     let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
-    let report = Report { text, ..Report::default() };
+    let report = Report::observed(text, "");
     let problem = Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
     let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
     // Alertmanager resolves it by itself, and would not pass on an alert that is resolved at once.
@@ -430,7 +429,7 @@ mod tests {
         let to = NotifyTarget::Channel("ops".to_owned());
         let put = |(number, namespace): (usize, &str)| {
             let id = ProblemId::new(ProblemKind::ALL[0], namespace, number.to_string());
-            let mut problem = Problem::new(id, Report::default(), Timestamp::EPOCH);
+            let mut problem = Problem::new(id, Report::observed("", ""), Timestamp::EPOCH);
             problem.receivers.extend((namespace == "shop").then(|| to.clone()));
             Change::Put {
                 table: problem.id.key().table(),

@@ -13,7 +13,8 @@ use sched_core::command::Command;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
 use sched_core::plan::WorkerRequirements;
-use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::report::{Incident, Report};
 use sched_core::run::WaitReason::Ready;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::format_approx_duration;
@@ -94,7 +95,7 @@ impl Observer {
         }
         let mut found = Findings::new();
         for fault in alarms::find_faults(shared, term, &view)? {
-            let report = Report { text: fault.text, advice: fault.advice.to_owned(), ..Report::default() };
+            let report = Report::observed(fault.text, fault.advice);
             found.insert(ProblemId::new(ProblemKind::Cluster, "", fault.name), (report, fault.patience));
         }
         let has_worker = |run: &Run| term.registry.has_matching_worker(&WorkerRequirements::from_run(run));
@@ -125,8 +126,14 @@ impl Observer {
         let (mut open, mut close) = self.debounce(found, &known, Instant::now());
         // A problem beyond those that a round reads could not be closed.
         open.retain(|(id, _)| meta.problems[id.kind as usize] < OBSERVED_PER_KIND_MAX as u64);
-        for (id, Report { text, advice, .. }) in open.iter().filter(|(id, _)| id.kind == ProblemKind::Cluster) {
-            tracing::error!(name = id.subject, text, advice, term = term.number, "alarm");
+        for (id, report) in open.iter().filter(|(id, _)| id.kind == ProblemKind::Cluster) {
+            tracing::error!(
+                name = id.subject,
+                text = report.message(),
+                advice = report.advice(),
+                term = term.number,
+                "alarm"
+            );
         }
         for id in close.iter().filter(|id| id.kind == ProblemKind::Cluster) {
             tracing::info!(name = id.subject, term = term.number, "alarm is over");
@@ -174,7 +181,7 @@ impl Observer {
             // `apply` would ignore it, in every round.
             let is_full = counts.get(&(id.kind, id.namespace.clone())) >= Some(&PROPOSED_PROBLEMS_MAX);
             // The text can change in each round, but the advice only with the cause.
-            let is_known = known.get(&id).is_some_and(|old| (old.run, &old.advice) == (report.run, &report.advice));
+            let is_known = known.get(&id).is_some_and(|old| (old.run, old.advice()) == (report.run, report.advice()));
             if !is_known && now >= since + patience && !is_full {
                 open.push((id, report));
             }
@@ -250,8 +257,9 @@ fn inspect_run(
         _ => return Ok(()),
     };
     if let Entry::Vacant(place) = found.entry(ProblemId::for_task(kind, run.id.task, &status)) {
-        let report = Report::for_task(view, run.id.task, text)?;
-        place.insert((Report { run: Some(run.id), advice: advice.to_owned(), ..report }, patience));
+        let report =
+            Report::for_task(view, run.id.task, Incident::Observed { message: text, advice: advice.to_owned() })?;
+        place.insert((Report { run: Some(run.id), ..report }, patience));
     }
     Ok(())
 }

@@ -9,7 +9,8 @@ use futures::future::join_all;
 use sched_core::channel::{Channel, Format};
 use sched_core::config::Config;
 use sched_core::notice::Stage;
-use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::report::Report;
 use sched_raft::BootstrapState;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -36,7 +37,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>) {
                 next_try = Instant::now() + notify::REPEAT_INTERVAL;
                 // The end of an earlier alarm must not follow this one.
                 closings.shutdown().await;
-                tracing::error!(text = alarm.report.text, advice = alarm.report.advice, "alarm");
+                tracing::error!(text = alarm.report.message(), advice = alarm.report.advice(), "alarm");
                 send_alarm(&shared, &alarm, &mut told).await;
             }
             sleep(CHECK_INTERVAL).await;
@@ -70,7 +71,7 @@ async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeM
 }
 
 async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Problem) {
-    alarm.report.advice.clear();
+    alarm.report = alarm.report.into_closing(None);
     for _ in 0..CLOSING_TRIES_MAX {
         let Err(problem) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await else {
             return;
@@ -82,12 +83,10 @@ async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Prob
 
 fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
     let name = &shared.config.name;
-    let report = Report {
-        text: format!("no quorum: node {name} reaches no majority of the nodes; without one, no task starts"),
-        advice: "start the other nodes, or check the network between them; `schedcli cluster nodes` shows who answers"
-            .to_owned(),
-        ..Report::default()
-    };
+    let report = Report::observed(
+        format!("no quorum: node {name} reaches no majority of the nodes; without one, no task starts"),
+        "start the other nodes, or check the network between them; `schedcli cluster nodes` shows who answers",
+    );
     Problem::new(ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")), report, shared.clock.now())
 }
 

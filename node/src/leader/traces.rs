@@ -109,7 +109,7 @@ fn build_spans(cluster: &str, run: &Run, task: &Task) -> Vec<Span> {
                 KeyValue::new("attempts", i64::from(run.attempts_count)),
             ])
             .collect(),
-        error: (run.state != RunState::Finished).then(|| run.reason.clone()),
+        error: (run.state != RunState::Finished).then(|| run.reason.to_string()),
     };
     let wait = Span {
         context: own.child(b"wait"),

@@ -2,10 +2,10 @@
 
 use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::command::LostRunOutcome;
 use sched_core::config::{Config, check_setting_key};
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::limits::NAME_BYTES_MAX;
+use sched_core::run::LostRunOutcome;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{NextRun, ParamSpec, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Rejection, Timestamp};

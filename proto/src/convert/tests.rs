@@ -6,8 +6,8 @@ use crate::action::{
 use crate::v1;
 use sched_core::Timestamp;
 use sched_core::calendar::{CalendarSource, CalendarSpec, SourceStatus};
-use sched_core::command::LostRunOutcome;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
+use sched_core::run::LostRunOutcome;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{NextRun, POLICIES, Policy, PolicySpec, TaskSpec};
 use std::collections::BTreeMap;

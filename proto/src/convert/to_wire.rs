@@ -3,17 +3,18 @@
 mod ledger;
 mod replies;
 
-pub use ledger::{ledger_line, outcome_span};
+pub use ledger::{ledger_line, missed_range, outcome_span};
 pub use replies::*;
 
 use crate::action::Action;
 use crate::v1;
 use sched_core::Timestamp;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
-use sched_core::command::{LostRunOutcome, SpoolOp};
+use sched_core::command::SpoolOp;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
+use sched_core::reason::RunReason;
 use sched_core::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
-use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
+use sched_core::run::{Attempt, AttemptEnd, LostRunOutcome, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
 };
@@ -412,14 +413,14 @@ fn last_line(output: &[u8]) -> String {
 
 /// Returns the reason for a run's state. The reason of a ready run is derived here, because nothing changes its record while it waits.
 fn run_state_reason(run: &Run) -> String {
-    if let Some(children) = run.children.filter(|_| run.state == RunState::Expanded && run.reason.is_empty()) {
-        return children.summary();
+    if let Some(children) = run.children.filter(|_| run.state == RunState::Expanded && run.reason == RunReason::None) {
+        return children.to_string();
     }
     let wanted = sched_core::explain::describe_worker_requirements(run);
-    if run.state.is_ready() && !wanted.is_empty() && run.reason.is_empty() {
+    if run.state.is_ready() && !wanted.is_empty() && run.reason == RunReason::None {
         return format!("waiting for a worker{wanted}");
     }
-    if run.state == RunState::Pending(Paused) && run.reason.is_empty() {
+    if run.state == RunState::Pending(Paused) && run.reason == RunReason::None {
         return "waiting for its task to be resumed".to_owned();
     }
     if matches!(run.state, RunState::Pending(Needing { .. })) {
@@ -429,11 +430,11 @@ fn run_state_reason(run: &Run) -> String {
         return "waiting for an earlier task with the same name".to_owned();
     }
     match &run.policy.group {
-        Some(group) if run.state == RunState::Pending(Blocked) && run.reason.is_empty() => {
+        Some(group) if run.state == RunState::Pending(Blocked) && run.reason == RunReason::None => {
             let rate = run.policy.rate.map(|rate| format!(" at {rate}")).unwrap_or_default();
             format!("waiting for capacity in group {}{rate}", group.name)
         }
-        _ => run.reason.clone(),
+        _ => run.reason.to_string(),
     }
 }
 

@@ -4,6 +4,7 @@ use parking_lot::Mutex;
 use sched_core::StorageFault;
 use sched_core::codec::Kind;
 use sched_core::ids::{AttemptToken, RunId, TaskId};
+use sched_core::reason::RunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, View, read_record};
 use sched_proto::v1::{Action, NowSchedule, Param, Schedule, TaskSpec, WorkerAction, action, schedule::Form};
@@ -93,7 +94,7 @@ impl JobHistory {
             let is_victim = run.attempts.last().is_some_and(|last| inner.victims.contains(&last.token));
             let is_right = match run.state {
                 RunState::Finished => inner.starts.get(task) >= Some(asked_ms) && run.tries == 1,
-                _ => run.reason == "worker_lost" && !is_victim,
+                _ => run.reason == RunReason::WorkerLost && !is_victim,
             };
             if !is_right {
                 env.record_finding(format!("the call of {asked_ms} has ended wrongly: {run:?}"));

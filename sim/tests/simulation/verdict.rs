@@ -5,7 +5,9 @@ use crate::client::{AcknowledgedTask, ClientHistory};
 use crate::recorder::Recorder;
 use sched_core::codec::Kind;
 use sched_core::ids::{RunId, TaskId};
-use sched_core::run::{LedgerLine, LedgerLineContent, Run, RunState};
+use sched_core::ledger::{LedgerLine, LedgerLineContent, SpoolFailure};
+use sched_core::reason::NoRunReason;
+use sched_core::run::{Run, RunState};
 use sched_core::tables::{
     Key, Pair, ReadyPosition, SchedulerMetadata, Table, View, decode_ready_list_key, decode_record, decode_task,
     decode_waiting_queue_key, read_record, scan_waiting_queue,
@@ -175,9 +177,9 @@ fn check_task(
     for (_, value) in read_ledger(view, id)? {
         let line: LedgerLine = decode_record(Table::Ledger, &[], Kind::LedgerLine, &value)?;
         // A spooled trigger may fail because the previous run is still in progress.
-        if let LedgerLineContent::DrainFailed { reason } = line.fact
+        if let LedgerLineContent::DrainFailed(reason) = line.fact
             && !cleared
-            && !(told.manual && reason.contains("overlap policy is skip"))
+            && !(told.manual && matches!(reason, SpoolFailure::Run(NoRunReason::Overlap(_))))
         {
             env.record_finding(format!("{mark}: an operation in the spool failed: {reason}"));
         }

@@ -116,14 +116,6 @@ pub(super) fn describe_schedule_of(visit: &PageRequest, spec: &TaskSpec) -> Stri
     }
 }
 
-/// Returns the reason of a run's state, with words for the one that is a code for programs.
-pub(super) fn describe_reason(reason: &str) -> String {
-    match reason {
-        "worker_lost" => "its worker was lost too often".to_owned(),
-        reason => reason.to_owned(),
-    }
-}
-
 /// Returns the last line of a run's output, unless the reason has it.
 pub(super) fn last_line_beside_reason(run: &v1::Run) -> String {
     let line = strip_escape_sequences(&run.last_line);
@@ -242,7 +234,7 @@ impl RunRow {
             late: format_lateness(run),
             ran: run_duration_ms(visit, run).map(format_duration).unwrap_or_default(),
             worker: run.worker.clone(),
-            reason: if state == RunState::Finished { String::new() } else { describe_reason(&run.reason) },
+            reason: if state == RunState::Finished { String::new() } else { run.reason.clone() },
             line: last_line_beside_reason(run),
             has_action: !action.is_empty() && visit.is_allowed(Call::Retry),
             action: format!("{action} {text}"),

@@ -3,8 +3,7 @@
 use super::fields::Fields;
 use super::format::{escape, format_count, format_duration, link};
 use super::items::{
-    describe_reason, format_lateness, run_duration_ms, run_state_class, run_state_label, task_name_of_run,
-    task_ref_by_id,
+    format_lateness, run_duration_ms, run_state_class, run_state_label, task_name_of_run, task_ref_by_id,
 };
 use super::now::format_progress;
 use super::output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id};
@@ -112,7 +111,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         state: run_state_label(state),
         kind: run_state_class(state),
         is_bad: matches!(state, RunState::Failed | RunState::Lost),
-        reason: describe_reason(&run.reason),
+        reason: run.reason.clone(),
         summary: summary(visit, &run),
         lines: match state {
             RunState::Failed => vec![describe_other_failures(visit, &run, &failed)],

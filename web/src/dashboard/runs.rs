@@ -4,8 +4,7 @@
 use super::fields::Fields;
 use super::format::{ViewerClock, format_count, format_number, link};
 use super::items::{
-    RunRow, describe_reason, last_line_beside_reason, run_duration_ms, run_state_class, run_state_label,
-    task_name_of_run,
+    RunRow, last_line_beside_reason, run_duration_ms, run_state_class, run_state_label, task_name_of_run,
 };
 use super::search::Search;
 use super::sorting::{ROWS_PER_PAGE, Sorting};
@@ -144,7 +143,7 @@ pub(super) fn normalized_reason(run: &v1::Run) -> String {
         RunState::Failed => last_line_beside_reason(run),
         _ => String::new(),
     };
-    let parts = [describe_reason(&run.reason).as_str(), &line].map(mask_variable_words);
+    let parts = [run.reason.as_str(), &line].map(mask_variable_words);
     let parts = parts.iter().filter(|part| !part.is_empty());
     parts.map(String::as_str).collect::<Vec<_>>().join(": ")
 }

@@ -10,6 +10,7 @@ use crate::config::Config;
 use crate::error::Rejection;
 use crate::limits::{CHANNELS_MAX, NAMESPACES_MAX};
 use crate::problem::{ProblemId, ProblemKind};
+use crate::report::Incident;
 use crate::tables::{Key, Table, View, decode_namespace, decode_record};
 use crate::task::{NotifyRule, NotifyTarget, Policy};
 use crate::text::closest_match;
@@ -29,7 +30,7 @@ pub(super) fn set<V: View>(
     }
     let channel = Channel { name: name.to_owned(), format, destination: destination.to_owned(), changed_at: ctx.now() };
     ctx.put(&Key::Channel(name), Kind::Channel, &channel);
-    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| "was set again.".to_owned())?;
+    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
     secret::store(ctx, (ADDRESS_NAMESPACE, name), version, address, &AllowList::ANY)
 }
 
@@ -52,7 +53,7 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
         }
     }
     ctx.delete(&Key::Channel(name));
-    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), |_| "was deleted.".to_owned())?;
+    ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelDeleted)?;
     secret::remove(ctx, ADDRESS_NAMESPACE, name)
 }
 

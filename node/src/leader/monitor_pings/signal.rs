@@ -5,6 +5,7 @@ use reqwest::Url;
 use sched_core::access::NamespaceRules;
 use sched_core::egress::EgressRule;
 use sched_core::ids::RunId;
+use sched_core::reason::RunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
 use sched_core::trace::TraceContext;
@@ -91,8 +92,8 @@ pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<O
 
 fn describe_run(run: &Run) -> String {
     let mut text = format!("run {} is {}\n", run.id, run.state.as_str());
-    if !run.reason.is_empty() {
-        text.push_str(&run.reason);
+    if run.reason != RunReason::None {
+        text.push_str(&run.reason.to_string());
         text.push('\n');
     }
     text

@@ -89,12 +89,12 @@ fn webhook_fields(item: &Item) -> Value {
             "kind": id.kind.as_str(),
             "since": since.to_string(),
             "text": report.sentence(),
-            "advice": report.advice,
+            "advice": report.advice(),
         }),
         Event::End { state, reason, exit_code, attempts, scheduled_at } => json!({
             "event": "end",
             "state": state.as_str(),
-            "reason": reason,
+            "reason": reason.to_string(),
             "exit_code": exit_code,
             "attempts": attempts,
             "scheduled_at": scheduled_at.to_string(),
@@ -103,10 +103,10 @@ fn webhook_fields(item: &Item) -> Value {
     };
     fields["id"] = item.id().into();
     fields["namespace"] = json!(notice.namespace);
-    fields["name"] = json!(report.name);
+    fields["name"] = json!(report.subject());
     fields["task"] = report.task.map(|task| task.0).into();
     fields["run"] = report.run.map(|run| run.to_string()).into();
-    fields["output"] = json!(report.output);
+    fields["output"] = json!(report.last_lines());
     fields["url"] = json!(item.url);
     fields
 }
@@ -158,7 +158,7 @@ fn pagerduty(message: &Message, item: &Item, routing_key: &str) -> Option<Value>
             "source": message.dashboard,
             "severity": item.severity(),
             "class": id.kind.as_str(),
-            "custom_details": {"output": defuse(&item.notice.report.output)},
+            "custom_details": {"output": defuse(&item.notice.report.last_lines())},
         },
         "links": [{"href": item.url, "text": "Open the dashboard"}],
     }))
@@ -178,10 +178,10 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
             "kind": id.kind.as_str(),
             "namespace": id.namespace,
             "problem": id.to_string(),
-            "name": item.notice.report.name,
+            "name": item.notice.report.subject(),
             "severity": item.severity(),
         },
-        "annotations": {"summary": annotation(&item.sentence), "description": annotation(&item.notice.report.output)},
+        "annotations": {"summary": annotation(&item.sentence), "description": annotation(&item.notice.report.last_lines())},
         "startsAt": since.to_string(),
         "endsAt": ends_at.max(*since).to_string(),
         "generatorURL": item.url,
@@ -197,7 +197,8 @@ mod tests {
     use super::*;
     use jiff::tz::TimeZone;
     use sched_core::notice::{Notification, Stage};
-    use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+    use sched_core::problem::{Problem, ProblemId, ProblemKind};
+    use sched_core::report::Report;
     use sched_core::task::NotifyTarget;
     use sched_core::{RunId, TaskId, Timestamp};
 
@@ -206,11 +207,10 @@ mod tests {
     fn message(count: u64, stage: Stage, text: &str, output: &str) -> Message {
         let item = |task| {
             let report = Report {
-                name: "backup".to_owned(),
-                text: text.to_owned(),
-                output: output.to_owned(),
+                name: Some("backup".to_owned()),
+                output: output.into(),
                 run: Some(RunId::new(TaskId(task), 87)),
-                ..Report::default()
+                ..Report::observed(text, "")
             };
             let problem = Problem::new(ProblemId::new(ProblemKind::Failing, "shop", task), report, Timestamp::EPOCH);
             let notice =

@@ -34,15 +34,15 @@ impl Item {
         let mut sentence = match &notice.event {
             Event::Problem { stage: Stage::Reminder, since, .. } => format!("Open since {since}: "),
             Event::Problem { stage: Stage::Closed, .. } => "Closed: ".to_owned(),
-            _ if report.name.is_empty() => "Scheduler: ".to_owned(),
+            _ if report.subject().is_empty() => "Scheduler: ".to_owned(),
             _ => String::new(),
         };
         if !["", DEFAULT_NAMESPACE].contains(&notice.namespace.as_str()) {
             sentence += &format!("[{}] ", notice.namespace);
         }
         sentence += &report.sentence();
-        if !report.advice.is_empty() {
-            sentence = format!("{}. What to do: {}.", sentence.trim_end_matches('.'), report.advice);
+        if !report.advice().is_empty() {
+            sentence = format!("{}. What to do: {}.", sentence.trim_end_matches('.'), report.advice());
         }
         let local = |at: Timestamp| match jiff::Timestamp::from_millisecond(at.as_millis()) {
             Ok(instant) => instant.to_zoned(zone.clone()).strftime("%H:%M %Z (%-d %b)").to_string(),
@@ -139,7 +139,7 @@ impl Message {
     fn text(&self, size: usize) -> Text {
         let (headline, details, url) = match &self.items[..] {
             [item] => {
-                let output = &item.notice.report.output;
+                let output = &item.notice.report.last_lines();
                 let start = output.ceil_char_boundary(output.len() - output.len() * size / DESCRIBED_ITEMS_MAX);
                 (shortened_to(&item.sentence, 100 + 40 * size), output[start..].to_owned(), item.url.clone())
             }
@@ -168,7 +168,8 @@ impl Message {
         items.sort_by_key(|item| counts[item.notice.namespace.as_str()]);
         for item in items.into_iter().take(size) {
             lines.push(item.sentence.clone());
-            let last = item.notice.report.output.lines().last();
+            let output = item.notice.report.last_lines();
+            let last = output.lines().last();
             lines.extend(last.map(|line| format!("  {}", shortened_to(line, OUTPUT_LINE_CHARS_MAX))));
         }
         if self.items.len() > size {

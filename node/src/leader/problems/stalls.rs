@@ -12,7 +12,9 @@ use super::{OBSERVED_PER_KIND_MAX, WAIT_MS_MAX};
 use crate::state;
 use sched_core::ids::RunId;
 use sched_core::plan::WorkerRequirements;
-use sched_core::problem::{Problem, ProblemId, ProblemKind, Report};
+use sched_core::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::reason::RunReason;
+use sched_core::report::{Incident, Report};
 use sched_core::run::WaitReason::{Blocked, Delayed, Ready, Successor};
 use sched_core::run::{Attempt, AttemptEnd, Run, RunState};
 use sched_core::tables::{Key, Pair, Table, View};
@@ -27,8 +29,6 @@ const HOLDERS_READ_MAX: usize = 2000;
 const HOLDERS_NAMED_MAX: usize = 3;
 /// Length of a witness's reason in a report.
 const REASON_CHARS_MAX: usize = 200;
-const STALL_ADVICE: &str =
-    "cancel the runs that hang (`schedcli cancel RUN`) and give their jobs a time limit, or add workers";
 
 /// The lines with a waiting run, by id.
 #[derive(Default)]
@@ -96,8 +96,8 @@ impl Lines {
                     false => before.get(&id).and_then(|line| line.resumed_at),
                 };
                 let reason = match before.get(&id) {
-                    Some(line) if line.witness == run.id && run.reason.is_empty() => line.reason.clone(),
-                    _ => shortened_to(&run.reason, REASON_CHARS_MAX),
+                    Some(line) if line.witness == run.id && run.reason == RunReason::None => line.reason.clone(),
+                    _ => shortened_to(&run.reason.to_string(), REASON_CHARS_MAX),
                 };
                 let mut line = Line { witness: run.id, reason, since, resumed_at };
                 if advanced.contains(&id) {
@@ -131,7 +131,9 @@ impl Lines {
             }
             let id = ProblemId::for_task(ProblemKind::Waiting, run.id.task, &status);
             let report = match (line.is_stalled(now), open.get(&run.id)) {
-                (true, Some(problem)) if problem.report.advice == STALL_ADVICE => Some(problem.report.clone()),
+                (true, Some(problem)) if matches!(problem.report.incident, Incident::Stalled(_)) => {
+                    Some(problem.report.clone())
+                }
                 (true, _) => Some(describe_stall(view, &run, line)?),
                 (false, _) => known.iter().find(|problem| problem.id == id).map(|_| describe_recovery(&run)),
             };
@@ -167,13 +169,9 @@ fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, Stora
 
 /// The report names no run, so it is not written again for each new witness.
 fn describe_recovery(witness: &Run) -> Report {
-    Report {
-        name: format!("Queue {}", witness.application_queue().unwrap_or_default()),
-        text: "has stood still, and moves again. This is over when no run waits, or after five minutes of progress."
-            .to_owned(),
-        task: Some(witness.id.task),
-        ..Report::default()
-    }
+    let message =
+        "has stood still, and moves again. This is over when no run waits, or after five minutes of progress.";
+    Report { queue: witness.queue.clone(), task: Some(witness.id.task), ..Report::observed(message, "") }
 }
 
 fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report, StorageFault> {
@@ -199,12 +197,9 @@ fn describe_stall(view: &impl View, witness: &Run, line: &Line) -> Result<Report
         text += &format!(" Its last attempt: {}.", line.reason);
     }
     Ok(Report {
-        name: format!("Queue {}", witness.application_queue().unwrap_or_default()),
-        text,
-        advice: STALL_ADVICE.to_owned(),
-        task: Some(witness.id.task),
+        queue: witness.queue.clone(),
         run: Some(witness.id),
-        ..Report::default()
+        ..Report::for_task(view, witness.id.task, Incident::Stalled(text))?
     })
 }
 
@@ -228,7 +223,7 @@ fn name_holders(view: &impl View, namespace: &str, mut holders: Vec<Run>) -> Res
     let own = holders.iter().filter(|run| run.namespace == namespace);
     let mut names = Vec::new();
     for (id, attempt) in own.filter_map(|run| Some((run.id, run.attempts.last()?))).take(HOLDERS_NAMED_MAX) {
-        let name = Report::for_task(view, id.task, String::new())?.name;
+        let name = Report::for_task(view, id.task, Incident::default())?.subject();
         names.push(format!("{name} (run {id}) on {} since {}", attempt.worker, attempt.assigned_at));
     }
     match holders.len() - names.len() {

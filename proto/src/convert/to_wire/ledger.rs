@@ -2,8 +2,8 @@
 
 use super::{occurrence_outcome, run_id};
 use crate::v1;
+use sched_core::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::outcomes::Span;
-use sched_core::run::{LedgerLine, LedgerLineContent};
 
 /// Occurrences with the same outcome.
 pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {
@@ -19,36 +19,44 @@ pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {
 pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
     use v1::ledger_line::Fact;
     let fact = match &line.fact {
-        LedgerLineContent::Missed { first, last, count, reason } => Fact::Missed(v1::LedgerMissed {
-            first_unix_ms: first.as_millis(),
-            last_unix_ms: last.as_millis(),
-            count: *count,
-            reason: reason.clone(),
+        LedgerLineContent::Missed(range) => Fact::Missed(missed_range(range)),
+        LedgerLineContent::Skipped { scheduled_at, reason } => Fact::Skipped(v1::LedgerSkipped {
+            scheduled_at_unix_ms: scheduled_at.as_millis(),
+            reason: reason.to_string(),
         }),
-        LedgerLineContent::Skipped { scheduled_at, reason } => {
-            Fact::Skipped(v1::LedgerSkipped { scheduled_at_unix_ms: scheduled_at.as_millis(), reason: reason.clone() })
+        LedgerLineContent::Closed(CalendarSkippedRange { first, last, count, calendar }) => {
+            Fact::Closed(v1::LedgerClosed {
+                first_unix_ms: first.as_millis(),
+                last_unix_ms: last.as_millis(),
+                count: *count,
+                calendar: calendar.clone(),
+            })
         }
-        LedgerLineContent::Closed { first, last, count, calendar } => Fact::Closed(v1::LedgerClosed {
-            first_unix_ms: first.as_millis(),
-            last_unix_ms: last.as_millis(),
-            count: *count,
-            calendar: calendar.clone(),
-        }),
         LedgerLineContent::StaleReport { run, token, worker, verdict } => Fact::StaleReport(v1::LedgerStaleReport {
             run: Some(run_id(*run)),
             token_index: token.index,
             token_position: token.position,
             worker: worker.clone(),
-            verdict: verdict.clone(),
+            verdict: verdict.as_str().to_owned(),
         }),
         LedgerLineContent::Resolved { run, resolution, principal } => Fact::Resolved(v1::LedgerResolved {
             run: Some(run_id(*run)),
-            resolution: resolution.clone(),
+            resolution: resolution.as_str().to_owned(),
             principal: principal.clone(),
         }),
-        LedgerLineContent::DrainFailed { reason } => {
-            Fact::DrainFailed(v1::LedgerDrainFailed { reason: reason.clone() })
+        LedgerLineContent::DrainFailed(reason) => {
+            Fact::DrainFailed(v1::LedgerDrainFailed { reason: reason.to_string() })
         }
     };
     v1::LedgerLine { at_unix_ms: line.at.as_millis(), fact: Some(fact) }
+}
+
+/// Missed occurrences.
+pub fn missed_range(range: &MissedRange) -> v1::LedgerMissed {
+    v1::LedgerMissed {
+        first_unix_ms: range.first.as_millis(),
+        last_unix_ms: range.last.as_millis(),
+        count: range.count,
+        reason: range.explanation(),
+    }
 }

@@ -1,0 +1,376 @@
+//! The English for stored [reasons](crate::reason) and [reports](crate::report).
+//!
+//! Nothing from this module is stored, so a release may reword all of it. Instants are written in RFC 3339 and UTC. The node does not know
+//! its reader's time zone, so front ends convert them with [`rewrite_instants`](crate::time::rewrite_instants).
+
+use crate::children::Children;
+use crate::ledger::{MissedRange, SpoolFailure};
+use crate::limits::{
+    CHILDREN_MAX, DEPENDENTS_MAX, INPUTS_BYTES_MAX, LIVE_RUNS_MAX, RUNS_TO_FOLLOW_MAX, SNOOZES_MAX,
+    UNFINISHED_CHILDREN_MAX, WORKER_LOSSES_MAX,
+};
+use crate::queue::display_name;
+use crate::reason::{
+    AbsenceKind, Cause, NeedProgress, NeedSummary, NoRunReason, RequeueReason, RunReason, StopReason, WorkerAbsence,
+};
+use crate::report::{Incident, Report, RunSummary};
+use crate::run::RunState;
+use crate::schedule::{format_approx_duration, format_duration};
+use crate::task::{MissedRunPolicy, TaskState};
+use crate::text::{is_safe_to_display, shortened_to, strip_escape_sequences};
+use std::fmt::{Display, Formatter, Result};
+
+/// Maximum length of a run's reason in a report, so that a chat message has space left for the output.
+const REASON_CHARS_MAX: usize = 300;
+/// Maximum number of lines of output in a report: enough for the end of a stack trace.
+const OUTPUT_LINES_MAX: usize = 10;
+
+impl Display for RunReason {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use RunReason::*;
+        match self {
+            None => Ok(()),
+            Failed(cause) => cause.fmt(f),
+            Requeued(reason) => reason.fmt(f),
+            Dequeued(reason) => write!(f, "task was dequeued; {reason}"),
+            Stopped(reason) => reason.fmt(f),
+            Expired(at) => NoRunReason::Expired(*at).fmt(f),
+            SnoozedTooOften { count, total_ms, limit_ms, message } => write!(
+                f,
+                "snoozed too often: {count} times over {}, the limits are {SNOOZES_MAX} times and {}: {message}",
+                format_approx_duration(*total_ms),
+                format_duration(*limit_ms)
+            ),
+            WorkerLost => write!(f, "its worker was lost too often"),
+            Lost(cause) => write!(f, "{cause}; the start was granted, the outcome is unknown"),
+            OutcomeUnknown(cause) => write!(f, "{cause}; the outcome is unknown"),
+            Resolved { outcome, by } => {
+                let by = if by.is_empty() { "an operator" } else { by };
+                write!(f, "lost, resolved as {} by {by}", outcome.as_str())
+            }
+            Retried => write!(f, "retried by an operator"),
+            CatchUpInterval(ms) => write!(f, "missed runs start at least {} apart", format_duration(*ms)),
+            NeedImpossible(need) => write!(f, "it needs {need}"),
+            NeedsUnmet(needs) if needs.is_empty() => write!(f, "waited in vain for runs that finished too late"),
+            NeedsUnmet(needs) => {
+                let needs = Vec::from_iter(needs.iter().map(NeedSummary::to_string));
+                write!(f, "waited in vain for {}", needs.join(", and "))
+            }
+            InputsTooLarge(bytes) => write!(
+                f,
+                "the results that it needs have {bytes} bytes, at most {INPUTS_BYTES_MAX}; pass the address of large data"
+            ),
+            NoWorkerMatches => write!(f, "no worker matches the task"),
+            TooManyWorkers => write!(f, "more than {CHILDREN_MAX} workers match the task; select fewer with labels"),
+            TooManyChildren => write!(f, "the task would have more than {UNFINISHED_CHILDREN_MAX} unfinished children"),
+            ChildrenEnded(children, Some(stop)) => write!(f, "{stop}; {children}"),
+            ChildrenEnded(children, _) => children.fmt(f),
+            WorkerAbsent(absence) if absence.skips_child => write!(f, "skipped: {absence}"),
+            WorkerAbsent(absence) => absence.fmt(f),
+            Overlap(run) => {
+                write!(f, "skipped: run {run} has not ended on this worker, and the overlap policy is skip")
+            }
+        }
+    }
+}
+
+impl Display for RequeueReason {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use RequeueReason::*;
+        match self {
+            TryFailed { done, max, cause } => write!(f, "try {done} of {max} failed: {cause}"),
+            Snoozed { delay_ms, message } => write!(f, "snoozed for {}: {message}", format_duration(*delay_ms)),
+            Refused(message) => write!(f, "refused by its worker: {message}"),
+            Interrupted(cause) => cause.fmt(f),
+            AttemptLost(losses, cause) => write!(f, "worker lost ({losses} of {WORKER_LOSSES_MAX}): {cause}"),
+            PrefetchLost(cause) => write!(f, "worker lost after it prefetched the run: {cause}"),
+            AwaitsReattach(cause) => write!(f, "continues, and waits for a worker to follow it: {cause}"),
+        }
+    }
+}
+
+impl Display for Cause {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        f.write_str(match self {
+            Self::Reported(message) => message,
+            Self::Killed => "killed by its worker",
+            Self::LeaseExpired => "its worker was silent until its lease expired",
+            Self::WorkerLeft => "its worker has left",
+        })
+    }
+}
+
+impl Display for StopReason {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use StopReason::*;
+        match *self {
+            Cancelled => write!(f, "cancelled"),
+            Dequeued => write!(f, "task was dequeued"),
+            Replaced => write!(f, "replaced by a later run"),
+            ReplacedManually => write!(f, "replaced by a manual run"),
+            Deadline(ms) => write!(f, "not finished within {} of its scheduled time", format_duration(ms)),
+            NeverReported => write!(f, "lost, and no result was reported"),
+            SiblingsFailed(count) => write!(f, "cancelled after failures on {}", count_workers(count)),
+        }
+    }
+}
+
+fn count_workers(count: u32) -> String {
+    format!("{count} worker{}", if count == 1 { "" } else { "s" })
+}
+
+/// For example: `1 of 3 workers finished, 2 failed`.
+impl Display for Children {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        write!(f, "{} of {} finished", self.finished, count_workers(self.total))?;
+        [(self.failed, "failed"), (self.lost, "lost"), (self.cancelled, "cancelled"), (self.skipped, "skipped")]
+            .iter()
+            .filter(|(count, _)| *count > 0)
+            .try_for_each(|(count, word)| write!(f, ", {count} {word}"))
+    }
+}
+
+impl Display for WorkerAbsence {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use AbsenceKind::*;
+        let what = match self.kind {
+            Drained => "is drained",
+            Left => "has left the cluster",
+            Disconnected(since) => &format!("has not been connected since {since}"),
+            Stopped => "has stopped",
+            Mismatch => "no longer matches the task",
+        };
+        write!(f, "worker {} {what}", self.worker)
+    }
+}
+
+/// A phrase that can follow the words "it needs".
+impl Display for NeedSummary {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use NeedProgress::*;
+        let Self(name, progress) = self;
+        match progress {
+            Dequeued => write!(f, "task {name}, which was dequeued"),
+            NoOccurrence => write!(f, "an occurrence of {name} at or before its time, of which none is known"),
+            NoRun(at) => write!(f, "the occurrence of {name} at {at}, which has no run"),
+            Finished(at) => write!(f, "the occurrence of {name} at {at}, which has finished"),
+            Run { number, state, ended_at } => {
+                write!(f, "{name}:{number}, which is {}{}", state.as_str(), prefixed(" since ", *ended_at))
+            }
+        }
+    }
+}
+
+/// Returns a value after its prefix, or an empty string if there is no value.
+fn prefixed(prefix: &str, value: Option<impl Display>) -> String {
+    value.map(|value| format!("{prefix}{value}")).unwrap_or_default()
+}
+
+impl Display for NoRunReason {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use NoRunReason::*;
+        match self {
+            Paused(note) if note.is_empty() => write!(f, "paused"),
+            Paused(note) => write!(f, "paused: {note}"),
+            Dequeued => write!(f, "task was dequeued"),
+            Rescheduled => write!(f, "the schedule was changed before it could start"),
+            NoLongerScheduled => write!(f, "the schedule has changed and no longer includes it"),
+            Closed(calendar) => write!(f, "calendar {calendar:?} closes that time"),
+            Expired(at) => write!(f, "expired: it had to start by {at}"),
+            Late { late_ms, grace_ms } => {
+                write!(f, "{} late, ", format_approx_duration(*late_ms))?;
+                match grace_ms {
+                    Some(ms) => write!(f, "more than the grace period of {}", format_duration(*ms)),
+                    None => write!(f, "and the missed-run policy is skip"),
+                }
+            }
+            BeyondGrace => write!(f, "later than the grace period"),
+            MissedPolicy(policy) => f.write_str(match policy {
+                MissedRunPolicy::Skip => "the missed-run policy is skip",
+                MissedRunPolicy::Latest => "the missed-run policy is latest, and a later one was due",
+                MissedRunPolicy::All { .. } => "more were due than the missed-run policy runs",
+            }),
+            TooManyRuns => write!(f, "the task has {LIVE_RUNS_MAX} unfinished runs, which is the maximum"),
+            Overlap(run) => write!(f, "run {run} has not ended, and the overlap policy is skip"),
+            OneQueued => write!(f, "one run is already waiting, and the overlap policy is queue-one"),
+            Unserved(run) => {
+                write!(f, "run {run} still waits for a worker; it may overlap, but the missed-run policy is skip")
+            }
+            UpstreamDeleted(task) => write!(f, "task {task} no longer exists"),
+            UpstreamRunsOnce(task) => write!(f, "task {task} runs only once"),
+            UpstreamFull(task) => {
+                write!(f, "task {task} already has {DEPENDENTS_MAX} waiting tasks, which is the maximum")
+            }
+            UpstreamOutcome(task, TaskState::Terminated, _) => write!(f, "task {task} was dequeued"),
+            UpstreamOutcome(task, state, required) => {
+                write!(f, "task {task} ended {}, expected {}", state.as_str(), required.as_str())
+            }
+            UpstreamRunOutcome(run, state, required) => {
+                write!(f, "run {run} ended {}, expected {}", state.as_str(), required.as_str())
+            }
+            UpstreamEnded(name, state) => write!(f, "task {name}, which it follows, is {}", state.as_str()),
+            AllUpstreamEnded => write!(f, "all tasks that it follows have ended"),
+            UpstreamBacklog(run) => {
+                write!(f, "run {run} is not followed: {RUNS_TO_FOLLOW_MAX} others still wait, which is the maximum")
+            }
+            InputsTooLarge(bytes) => {
+                write!(f, "the results of the tasks that it waits for have {bytes} bytes, at most {INPUTS_BYTES_MAX}")
+            }
+        }
+    }
+}
+
+impl Display for SpoolFailure {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        match self {
+            Self::Dequeue => write!(f, "dequeue: task was already dequeued"),
+            Self::Run(reason) => write!(f, "run: {reason}"),
+        }
+    }
+}
+
+impl MissedRange {
+    /// Returns why the occurrences were missed, and says so if there are more than were counted.
+    pub fn explanation(&self) -> String {
+        format!("{}{}", if self.is_count_exact { "" } else { "at least this many; " }, self.reason)
+    }
+}
+
+/// The rest of a sentence that begins with the name of the task.
+impl Display for RunSummary {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        let verb = match self.state {
+            RunState::Finished => "finished",
+            RunState::Failed => "failed",
+            RunState::Terminated => "was cancelled",
+            _ => "was lost",
+        };
+        let worker = prefixed(" on ", self.worker.as_ref());
+        write!(f, "{verb} at {}{worker}{}", self.at, prefixed(" after ", self.ran_ms.map(format_approx_duration)))?;
+        let reason = self.reason.to_string();
+        if self.state != RunState::Finished && !reason.is_empty() {
+            write!(f, ": {}", shortened_to(reason.trim_end_matches('.'), REASON_CHARS_MAX))?;
+        }
+        write!(f, ".")
+    }
+}
+
+/// The rest of a sentence that begins with the name of the task, queue or receiver.
+impl Display for Incident {
+    fn fmt(&self, f: &mut Formatter) -> Result {
+        use Incident::*;
+        match self {
+            Observed { message, .. } | Stalled(message) => message.fmt(f),
+            RunEnded(run) => run.fmt(f),
+            Failing { run, failures, last_success } => {
+                run.fmt(f)?;
+                if *failures > 1 {
+                    write!(f, " {failures} runs in a row have failed.")?;
+                }
+                last_success.map_or(Ok(()), |at| write!(f, " Last success: {at}."))
+            }
+            Missed { range: range @ MissedRange { first, last, count, .. }, .. } => match count {
+                1 => write!(f, "missed its start at {first}: {}.", range.explanation()),
+                _ => write!(f, "missed {count} starts from {first} to {last}: {}.", range.explanation()),
+            },
+            Orphaned(reason) => write!(f, "runs no more: {reason}."),
+            Recovered(run) => write!(f, "has recovered: it {run}"),
+            RunsAgain => write!(f, "runs again."),
+            Served => write!(f, "no longer waits for a worker."),
+            NoLongerSlow => write!(f, "no longer has a run that takes too long."),
+            Delivered => write!(f, "accepts notifications again."),
+            QuietSince(at) => write!(f, "had no failure since {at}."),
+            DismissedBy(by) => write!(f, "had a problem, which {by} has dismissed."),
+            QueueSettled { by, is_retried } => {
+                write!(f, "had failures, which {by} has {}.", if *is_retried { "retried" } else { "dismissed" })
+            }
+            TaskRemoved => write!(f, "was removed."),
+            ChannelSet => write!(f, "was set again."),
+            ChannelDeleted => write!(f, "was deleted."),
+        }
+    }
+}
+
+impl Report {
+    /// Returns what people call the task, queue or receiver. It is empty for an alarm.
+    pub fn subject(&self) -> String {
+        match self.queue.as_deref() {
+            Some("") => "Tasks without a name".to_owned(),
+            Some(queue) => format!("Queue {queue}"),
+            None => self.task_or_receiver(),
+        }
+    }
+
+    fn task_or_receiver(&self) -> String {
+        match self.task {
+            Some(id) => display_name(self.name.as_deref(), self.job_title.as_deref(), id),
+            None => self.name.clone().unwrap_or_default(),
+        }
+    }
+
+    /// Returns what has happened, in words that follow the [subject](Self::subject).
+    pub fn message(&self) -> String {
+        let lead = match self.queue_failures {
+            0 => String::new(),
+            1 => format!("had a failure: {} ", self.task_or_receiver()),
+            count => format!("had {count} failures. The newest: {} ", self.task_or_receiver()),
+        };
+        let farewell = if self.is_rerouted { " This problem goes on, but is no longer sent here." } else { "" };
+        format!("{lead}{}{farewell}", self.incident)
+    }
+
+    /// Returns subject and message.
+    pub fn sentence(&self) -> String {
+        format!("{} {}", self.subject(), self.message()).trim_start().to_owned()
+    }
+
+    /// Returns what an operator should do. It is empty if there is no general advice.
+    pub fn advice(&self) -> String {
+        match (&self.incident, self.run) {
+            (Incident::Observed { advice, .. }, _) => advice.clone(),
+            (Incident::Stalled(_), _) => {
+                "cancel the runs that hang (`schedcli cancel RUN`) and give their jobs a time limit, or add workers"
+                    .into()
+            }
+            (Incident::Failing { run, .. }, Some(id)) if run.state.is_lost() => {
+                format!("find out its outcome, and record it: `schedcli resolve {id}`")
+            }
+            _ => String::new(),
+        }
+    }
+
+    /// Returns the last lines of the output as a terminal would show them, without colours.
+    pub fn last_lines(&self) -> String {
+        let clean = |line: &str| {
+            strip_escape_sequences(line.rsplit('\r').next().unwrap_or_default())
+                .replace(|c| c != '\t' && !is_safe_to_display(c), "")
+        };
+        let output = String::from_utf8_lossy(&self.output);
+        let lines: Vec<String> = output.lines().map(clean).filter(|line| !line.trim().is_empty()).collect();
+        lines[lines.len().saturating_sub(OUTPUT_LINES_MAX)..].join("\n")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::report::{OUTPUT_BYTES_MAX, Report};
+
+    fn last_lines(output: &[u8]) -> String {
+        Report::default().with_output(output).last_lines()
+    }
+
+    #[test]
+    fn last_lines_are_plain_and_bounded() {
+        for (output, expected) in [
+            ("", ""),
+            ("a\r\n\n\tb\r\n\n", "a\n\tb"),
+            ("10 %\r50 %\rdisk full\n", "disk full"),
+            ("\u{1b}[1;31mred\u{1b}[0m \u{7}\u{202e}x\u{1b}", "red x"),
+            ("\u{1b}]0;title\u{7}ä [b]", "ä [b]"),
+            ("0\n1\n2\n3\n4\n5\n6\n7\n8\n9\n10", "1\n2\n3\n4\n5\n6\n7\n8\n9\n10"),
+        ] {
+            assert_eq!(last_lines(output.as_bytes()), expected);
+        }
+        assert_eq!(last_lines(&[b'x'; 5000]).len(), OUTPUT_BYTES_MAX);
+    }
+}
