@@ -137,7 +137,7 @@ pub enum DecodeError {
         /// Stored kind.
         actual: u8,
     },
-    /// Written by a newer release.
+    /// Written by a release with another format.
     #[error("version {0} is not known to this release")]
     Version(u8),
     /// Invalid body.
@@ -148,8 +148,17 @@ pub enum DecodeError {
     Trailing(usize),
 }
 
-/// Version of all records. Others are refused.
-pub const VERSION: u8 = 3;
+impl Kind {
+    /// Returns the only version of the kind that this release reads and writes.
+    fn version(self) -> u8 {
+        if self == Kind::JournalBlock { JOURNAL_VERSION } else { VERSION }
+    }
+}
+
+/// Version of the records of nodes.
+pub const VERSION: u8 = 4;
+/// Version of a worker's journal. It is separate, so that a new format on the nodes costs no worker its journal.
+const JOURNAL_VERSION: u8 = 3;
 const ENVELOPE_BYTES: usize = 2 + 4;
 /// Largest buffer that a thread keeps. Few records are larger.
 const BUFFER_BYTES_MAX: usize = 64 * 1024;
@@ -182,7 +191,7 @@ pub fn encode<T: Serialize>(kind: Kind, value: &T) -> Vec<u8> {
 
 fn write_header(kind: Kind, bytes: &mut Vec<u8>) {
     bytes.push(kind as u8);
-    bytes.push(VERSION);
+    bytes.push(kind.version());
 }
 
 fn append_value<T: Serialize + ?Sized>(value: &T, bytes: &mut Vec<u8>) {
@@ -248,7 +257,7 @@ pub fn decode<T: DeserializeOwned>(kind: Kind, bytes: &[u8]) -> Result<T, Decode
     if content[0] != kind as u8 {
         return Err(DecodeError::Kind { expected: kind as u8, actual: content[0] });
     }
-    if content[1] != VERSION {
+    if content[1] != kind.version() {
         return Err(DecodeError::Version(content[1]));
     }
     let body = &content[2..];

@@ -9,7 +9,7 @@ use crate::clock::wall_clock_now;
 use crate::{keys, state};
 use ring::digest::{Context, SHA256};
 use sched_core::apply::{self, apply_entry};
-use sched_core::codec::{self, Kind};
+use sched_core::codec::{self, DecodeError, Kind};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin, Entry, Reply};
 use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::RECORD_BYTES_MAX;
@@ -17,6 +17,7 @@ use sched_core::tables::{Key, StagedView, Table, View, decode_access_token};
 use sched_core::{NodeId, StorageFault, Timestamp};
 use sched_storage::{
     AppliedState, DataDir, LogPosition, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError,
+    describe_other_format,
 };
 use sched_trust::TrustError;
 use std::fs::File;
@@ -269,8 +270,10 @@ impl Backup {
             read => read.map_err(failed),
         };
         let (head, manifest) = (next()?, next()?);
-        let head: BackupHeader =
-            codec::decode(Kind::Backup, &head).map_err(|e| bad(format!("damaged: its head: {e}")))?;
+        let head: BackupHeader = codec::decode(Kind::Backup, &head).map_err(|error| match error {
+            DecodeError::Version(found) => bad(describe_other_format(found.into(), codec::VERSION.into())),
+            error => bad(format!("damaged: its head: {error}")),
+        })?;
         if head.level > SUPPORTED_FEATURE_LEVEL_MAX {
             return Err(bad(format!(
                 "made at feature level {} by release {}, this release supports {SUPPORTED_FEATURE_LEVEL_MAX}; use that release or a newer one",

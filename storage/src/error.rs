@@ -47,7 +47,7 @@ pub enum StorageError {
         path: PathBuf,
     },
     /// The data folder has a format that this release does not support.
-    #[error("{path}: unsupported format {found}, expected {known}; use the release that wrote this data folder")]
+    #[error("{path}: {}", describe_other_format(*found, *known))]
     Format {
         /// The data folder's identity file.
         path: PathBuf,
@@ -124,4 +124,15 @@ impl StorageError {
             _ => false,
         }
     }
+}
+
+/// Tells an operator what to do with a data folder or a backup whose format version is `found`, where this release reads `known`.
+pub fn describe_other_format(found: u32, known: u32) -> String {
+    let advice = if found < known {
+        ". To carry the tasks over, run `schedcli export -n NAMESPACE > tasks.yaml` there, start a new cluster with empty data folders, \
+         and run `schedcli enqueue -f tasks.yaml`"
+    } else {
+        ""
+    };
+    format!("unsupported format {found}, expected {known}; nothing was changed. Use the release that wrote it{advice}")
 }

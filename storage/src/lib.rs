@@ -35,7 +35,7 @@ mod snapshot;
 mod state;
 
 pub use dir::{DataDir, StorageOptions};
-pub use error::StorageError;
+pub use error::{StorageError, describe_other_format};
 pub use interface::{
     LogStats, LogStore, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StateStore,
     StateView, Storage, WriteCallback, WriteFuture,

@@ -146,6 +146,17 @@ async fn restore_of_a_damaged_or_foreign_file_writes_nothing() {
 }
 
 #[tokio::test]
+async fn backup_of_the_unpublished_format_is_rejected_with_advice() {
+    let folder = tempfile::tempdir().unwrap();
+    let (file, new) = (folder.path().join("backup"), folder.path().join("new"));
+    let head = b"\x28\x03\x051.0.0\x01\xfd\x00\xa0\xb8\x30\x46\x03\x00\x00\x02ab\x00\x8b\x0e\xa4\x91";
+    fs::write(&file, [MAGIC, &[26, 0, 0, 0], head, &[0; 4]].concat()).unwrap();
+    let error = restore(&file, &new, None, false).await.unwrap_err().to_string();
+    assert!(error.contains("format 3") && error.contains("schedcli export"), "{error}");
+    assert!(!new.exists());
+}
+
+#[tokio::test]
 async fn an_encrypted_key_needs_its_passphrase() {
     let folder = tempfile::tempdir().unwrap();
     let locked = EncryptedValue::new(&cluster_keys(), PASSPHRASE).unwrap();
@@ -184,13 +195,13 @@ fn backup_header_encoding_is_stable() {
     let hex = |head: &BackupHeader| {
         codec::encode(Kind::Backup, head).iter().map(|byte| format!("{byte:02x}")).collect::<String>()
     };
-    let golden = "280305312e302e3001fd00a0b83046030000026162008b0ea491";
+    let golden = "280405312e302e3001fd00a0b8304603000002616200087f93b2";
     assert_eq!(hex(&head(StoredKeys::None)), golden);
-    let golden = "280305312e302e3001fd00a0b8304603000002616201020102188a85c8";
+    let golden = "280405312e302e3001fd00a0b8304603000002616201020102a15c5ee1";
     assert_eq!(hex(&head(StoredKeys::Plain(vec![1, 2]))), golden);
     // "canary", encrypted with the passphrase.
-    let golden = "280305312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070707070716307b69f78721c978e07509\
-         d2a958ff37aff2162727f18e6a1a4b";
+    let golden = "280405312e302e3001fd00a0b8304603000002616202fcc02709000707070707070707070707070707070716307b69f78721c978e07509\
+         d2a958ff37aff2162727f124fd2ee6";
     let digit = |at: usize| u8::from_str_radix(&golden[at..at + 2], 16).unwrap();
     let bytes: Vec<u8> = (0..golden.len()).step_by(2).map(digit).collect();
     let read: BackupHeader = codec::decode(Kind::Backup, &bytes).unwrap();

@@ -78,6 +78,23 @@ fn a_folder_with_other_files_is_refused() {
 }
 
 #[test]
+fn folder_of_the_unpublished_format_is_rejected_with_advice_and_left_alone() {
+    let tmp = temp_folder();
+    drop(open(tmp.path()).unwrap());
+    let identity = [&b"\x25\x03\x03\x09\x01"[..], &[7; 16], b"\x72\x6e\xff\xf8"].concat();
+    // A start would empty the folder of temporary files first.
+    let files = ["IDENTITY", "tmp/kept"].map(|name| tmp.path().join(name));
+    for file in &files {
+        fs::write(file, &identity).unwrap();
+    }
+    let error = DataDir::open(tmp.path()).err().unwrap().to_string();
+    assert!(error.contains("format 3") && error.contains("schedcli export"), "{error}");
+    for file in &files {
+        assert_eq!(fs::read(file).unwrap(), identity);
+    }
+}
+
+#[test]
 fn an_unknown_format_or_damaged_identity_stops_the_node() {
     let tmp = temp_folder();
     drop(open(tmp.path()).unwrap());
