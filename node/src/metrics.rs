@@ -144,6 +144,8 @@ fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
 fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let view = shared.replica.view();
     let meta = state::read_counters_and_flags(&view).or_stop();
+    // Only 32 bits are shown, because the value of a metric is a floating-point number.
+    page.gauge("state_hash", "Hash of all changes of the tables; equal at equal log positions", meta.history >> 32);
     page.gauge("tasks", "Tasks kept", meta.tasks);
     page.gauge("tasks_ended", "Ended tasks kept", meta.ended_tasks + meta.named_ended_tasks);
     page.gauge("replies", "Replies kept for repeated calls of the clients", meta.requests);

@@ -3,6 +3,7 @@
 
 use anyhow::{Context, Result, ensure};
 use sched_tests::feed::{Feed, FeedResults};
+use sched_tests::wait::eventually;
 use sched_tests::{Cluster, Plan, Recorder, binaries, scenario};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,7 +50,33 @@ async fn serve_both_clients(cluster: &mut Cluster, node: usize, release: &str, n
     cluster.cli_ok(&submit).await?;
     let again = run_old_cli(cluster, release, &["export", "-n", namespace]).await?;
     ensure!(again == stored, "the releases read a file differently:\n{stored}\n{again}");
+    write_reasons(cluster, namespace).await?;
     cluster.run_sample_task().await
+}
+
+/// Makes `apply` write the reasons of runs that fail, are retried, cancelled and dequeued, and open and close a problem.
+async fn write_reasons(cluster: &Cluster, name: &str) -> Result<()> {
+    cluster.cli_ok(&["enqueue", "--name", name, "--every", "1d", "--", "false"]).await?;
+    cluster.cli_ok(&["run", name]).await?;
+    let run = format!("{name}:1");
+    cluster.wait_for_state(&run, "FAILED", EVENT_TIMEOUT).await?;
+    for change in [["pause", name], ["retry", &run], ["cancel", &run], ["retry", &run], ["dequeue", name]] {
+        cluster.cli_ok(&change).await?;
+    }
+    Ok(())
+}
+
+/// Waits until all nodes show the same hash. It covers all their writes so far, so after a single different one they never do.
+async fn wait_for_equal_hashes(cluster: &Cluster) -> Result<()> {
+    eventually("the releases have written the same", EVENT_TIMEOUT, async || {
+        let mut hashes = Vec::new();
+        for node in &cluster.nodes {
+            hashes.push(node.metric("sched_state_hash").await?);
+        }
+        ensure!(hashes.iter().all(|hash| *hash == hashes[0]), "the hashes differ: {hashes:?}");
+        Ok(())
+    })
+    .await
 }
 
 #[test]
@@ -75,6 +102,9 @@ fn nodes_of_two_releases_serve_together() {
             serve_both_clients(cluster, node, &release, &format!("step{step}")).await?;
             // The others could hide a node that cannot follow.
             cluster.wait_until_ready().await?;
+            for node in &cluster.nodes {
+                ensure!(node.metric("sched_snapshots_installed_total").await? == 0.0, "a snapshot has replaced a hash");
+            }
         }
         cluster.cli_ok(&["cluster", "upgrade"]).await?;
 
@@ -84,7 +114,7 @@ fn nodes_of_two_releases_serve_together() {
             let times = starts.len();
             ensure!(times == 1, "task {number} started {times} times: {starts:?}");
         }
-        // All replicas still agree, and their tables are sound.
+        wait_for_equal_hashes(cluster).await?;
         for node in 0..3 {
             cluster.sigterm(node).await?;
             let mut check = Command::new(binaries::path("schednode")?);
