@@ -1,9 +1,9 @@
-import { type Backend, ClusterBackend } from "./backend.js";
+import { type Backend, ClusterBackend } from "./cluster/backend.js";
 import { type Duration, toMilliseconds } from "./duration.js";
 import { type AnyJob, type Handler, Job, type JobOptions } from "./job.js";
 import { checkInteger, checkOptions } from "./options.js";
 import type { Schema } from "./values.js";
-import { Worker, type WorkerOptions } from "./worker.js";
+import { Worker, type WorkerOptions } from "./worker/worker.js";
 
 /** Half the lifetime of an idempotency key. */
 const DEADLINE_MS_MAX = 300_000;

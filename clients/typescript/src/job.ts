@@ -1,9 +1,9 @@
 import type { TaskDocument } from "./api.js";
 import type { App } from "./app.js";
+import type { Handle } from "./cluster/handle.js";
 import type { Context } from "./context.js";
 import { type Duration, notNegative, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored } from "./errors.js";
-import type { Handle } from "./handle.js";
 import { checkInteger, checkOptions } from "./options.js";
 import { decode, encode, type Schema } from "./values.js";
 

@@ -7,7 +7,7 @@ import { createServer } from "node:https";
 import { join } from "node:path";
 import { test } from "node:test";
 import { App, Untrusted } from "sched-client";
-import { fingerprintOf, parseCertificates } from "../dist/credentials.js";
+import { fingerprintOf, parseCertificates } from "../dist/cluster/credentials.js";
 import { CLUSTER, REPOSITORY, setEnv, temporaryFolder, token } from "./support.mjs";
 
 /** A node's key and certificates: `node` of CLUSTER, `successor` of a key that has replaced it, `company` of an expired authority. */

@@ -2,7 +2,7 @@ import assert from "node:assert/strict";
 import { chmodSync, mkdirSync, readFileSync, writeFileSync } from "node:fs";
 import { dirname, join } from "node:path";
 import { test } from "node:test";
-import { findEndpoints, findToken } from "../dist/credentials.js";
+import { findEndpoints, findToken } from "../dist/cluster/credentials.js";
 import { CLUSTER, REPOSITORY, setEnv, temporaryFolder, token } from "./support.mjs";
 
 const CONTEXTS = ".config/sched/contexts.toml";

@@ -7,7 +7,7 @@ import { readdirSync, readFileSync } from "node:fs";
 import { after, test } from "node:test";
 import { App, JobCancelled } from "sched-client";
 import { startNode } from "sched-client/testing";
-import { ignoringErrors } from "../dist/processes.js";
+import { ignoringErrors } from "../dist/worker/processes.js";
 import { eventually, setEnv, temporaryFolder } from "./support.mjs";
 
 const node = await startNode();

@@ -1,7 +1,7 @@
-import type { BatchAnswer, ChangedTask, Problem } from "./api.js";
-import { PartlyEnqueued, Refused } from "./errors.js";
+import type { BatchAnswer, ChangedTask, Problem } from "../api.js";
+import { PartlyEnqueued, Refused } from "../errors.js";
+import type { AnyJob, EnqueueOptions } from "../job.js";
 import { ClusterHandle, type Handle } from "./handle.js";
-import type { AnyJob, EnqueueOptions } from "./job.js";
 import { isTemporary, Transport, type TransportOptions } from "./transport.js";
 
 /** Both stay below the limits of a request: 1,000 tasks and 4 MiB. */

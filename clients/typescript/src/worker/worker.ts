@@ -5,16 +5,16 @@ import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
 import { join } from "node:path";
 import { Worker as Thread } from "node:worker_threads";
-import type { App } from "./app.js";
-import type { AttemptContext } from "./context.js";
-import { type Duration, now, toMilliseconds } from "./duration.js";
-import { GiveUp, Refused, SchedError, Snooze } from "./errors.js";
-import { checkInteger, checkOptions } from "./options.js";
+import type { App } from "../app.js";
+import type { TransportOptions } from "../cluster/transport.js";
+import type { AttemptContext } from "../context.js";
+import { type Duration, now, toMilliseconds } from "../duration.js";
+import { GiveUp, Refused, SchedError, Snooze } from "../errors.js";
+import { checkInteger, checkOptions } from "../options.js";
 import { formatError, RunningAttempt } from "./running.js";
 import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
 import { stopOnSignals } from "./signals.js";
 import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
-import type { TransportOptions } from "./transport.js";
 
 /** During a deployment, a newer worker may know the job by then. */
 const UNKNOWN_JOB_DELAY = "5s";

@@ -1,4 +1,4 @@
-import { now } from "./duration.js";
+import { now } from "../duration.js";
 
 /** Size of the bucket. */
 const TOKENS_MAX = 32;

@@ -1,4 +1,4 @@
-import type { Assignment, RunningReport } from "./api.js";
+import type { Assignment, RunningReport } from "../api.js";
 import type { OutputTail } from "./output.js";
 import type { Ending } from "./threads.js";
 

@@ -1,9 +1,9 @@
 import { setTimeout as sleep } from "node:timers/promises";
-import type { RunDetails, TaskDetails } from "./api.js";
-import { type Duration, now, toMilliseconds } from "./duration.js";
-import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "./errors.js";
-import type { AnyJob } from "./job.js";
-import { checkOptions } from "./options.js";
+import type { RunDetails, TaskDetails } from "../api.js";
+import { type Duration, now, toMilliseconds } from "../duration.js";
+import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "../errors.js";
+import type { AnyJob } from "../job.js";
+import { checkOptions } from "../options.js";
 import type { Transport } from "./transport.js";
 
 /** Longest wait of one request. After it, a silent node is noticed, and other waiting calls get their turn. */

@@ -6,9 +6,9 @@
 import type { ClientRequest, IncomingHttpHeaders } from "node:http";
 import { Agent, request, type RequestOptions } from "node:https";
 import { createSecureContext } from "node:tls";
+import { now } from "../duration.js";
+import { Untrusted } from "../errors.js";
 import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./credentials.js";
-import { now } from "./duration.js";
-import { Untrusted } from "./errors.js";
 
 /** The name in the certificate of every node, whatever its address is. */
 const CLUSTER_NAME = "sched.internal";

@@ -2,9 +2,10 @@
 
 import { randomBytes } from "node:crypto";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
-import type { Assignment, PollAnswer, PollRequest, Problem } from "./api.js";
-import { now } from "./duration.js";
-import { Refused } from "./errors.js";
+import type { Assignment, PollAnswer, PollRequest, Problem } from "../api.js";
+import { isTemporary, Transport } from "../cluster/transport.js";
+import { now } from "../duration.js";
+import { Refused } from "../errors.js";
 import { HeldAttempt, type StopCause } from "./held.js";
 import { OutputTail } from "./output.js";
 import { syncPeriodicTasks, versionOf } from "./periodic.js";
@@ -21,7 +22,6 @@ import {
   type ToSession,
   warn,
 } from "./threads.js";
-import { isTemporary, Transport } from "./transport.js";
 
 /** One timer checks all deadlines, which is cheaper than one for each attempt. */
 const TICK_MS = 50;

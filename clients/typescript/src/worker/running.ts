@@ -4,11 +4,11 @@ import type { ChildProcess } from "node:child_process";
 import { realpathSync } from "node:fs";
 import { join } from "node:path";
 import { inspect } from "node:util";
-import type { Assignment } from "./api.js";
+import type { Assignment } from "../api.js";
+import { AttemptContext } from "../context.js";
+import { now } from "../duration.js";
+import { GiveUp, Snooze, Stopped } from "../errors.js";
 import { Children } from "./children.js";
-import { AttemptContext } from "./context.js";
-import { now } from "./duration.js";
-import { GiveUp, Snooze, Stopped } from "./errors.js";
 import { isGarbage } from "./garbage.js";
 import { TAIL_BYTES_MAX } from "./output.js";
 import { ignoringErrors } from "./processes.js";
@@ -135,7 +135,7 @@ export class RunningAttempt implements Scope {
 
 /** Leaves out the frames of this library and of Node.js. Alerts quote the last lines of the output, and those would fill them. */
 export function formatError(error: unknown): string {
-  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "/")) || /[ (]node:/.test(line));
+  const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "../")) || /[ (]node:/.test(line));
   const lines = inspect(error).split("\n");
   return lines.filter((line) => !isForeign(line)).join("\n");
 }

@@ -3,7 +3,7 @@
 import { createHash, createPrivateKey, hkdfSync } from "node:crypto";
 import { closeSync, constants, fstatSync, openSync, readFileSync, type Stats } from "node:fs";
 import { isAbsolute, join } from "node:path";
-import { CredentialsError } from "./errors.js";
+import { CredentialsError } from "../errors.js";
 
 /** Far more than a key, a chain of certificates or a hundred contexts need. */
 export const FILE_BYTES_MAX = 256 * 1024;

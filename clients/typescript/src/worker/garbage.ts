@@ -1,6 +1,6 @@
 import { setFlagsFromString } from "node:v8";
 import { runInNewContext } from "node:vm";
-import { now } from "./duration.js";
+import { now } from "../duration.js";
 
 /** Handlers that are stopped together share one collection, because it stops the event loop. */
 const COLLECTION_INTERVAL_MS = 1000;

@@ -2,10 +2,10 @@
 
 import { createHash } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { AppAnswer, Problem, TaskDocument } from "./api.js";
-import { Refused } from "./errors.js";
+import type { AppAnswer, Problem, TaskDocument } from "../api.js";
+import type { Transport } from "../cluster/transport.js";
+import { Refused } from "../errors.js";
 import { warn } from "./threads.js";
-import type { Transport } from "./transport.js";
 
 const SETTLED_INTERVAL_MS = 60_000;
 /** While workers of another version run, and after an error. */

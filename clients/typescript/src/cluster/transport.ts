@@ -5,12 +5,12 @@
 
 import { randomUUID } from "node:crypto";
 import { setTimeout as sleep } from "node:timers/promises";
-import type { Problem } from "./api.js";
+import type { Problem } from "../api.js";
+import { now } from "../duration.js";
+import { CredentialsError, Refused, Unreachable, Untrusted } from "../errors.js";
 import { RetryBudget } from "./budget.js";
 import { type Answer, Connection, type Request } from "./connection.js";
 import { findEndpoints, findToken } from "./credentials.js";
-import { now } from "./duration.js";
-import { CredentialsError, Refused, Unreachable, Untrusted } from "./errors.js";
 import { Limiter } from "./limiter.js";
 
 /** Time for the first try at each node. Later tries get more, for slow networks. */

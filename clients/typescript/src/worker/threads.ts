@@ -4,10 +4,10 @@
 // so a handler that blocks its event loop costs no lease. A message can wait for long behind such a handler. Therefore shared memory
 // decides whether an attempt still starts.
 
-import type { Assignment, EndedReport, Problem, TaskDocument } from "./api.js";
-import { now } from "./duration.js";
+import type { Assignment, EndedReport, Problem, TaskDocument } from "../api.js";
+import type { TransportOptions } from "../cluster/transport.js";
+import { now } from "../duration.js";
 import { BackgroundWriter } from "./log.js";
-import type { TransportOptions } from "./transport.js";
 
 /** An answer counts for so long after its request was sent. */
 export const CONTACT_MS = 4000;
