@@ -1,6 +1,6 @@
-import { type Backend, ClusterBackend } from "./cluster/backend.js";
+import { ClusterBackend } from "./cluster/backend.js";
 import { type Duration, toMilliseconds } from "./duration.js";
-import { type AnyJob, type Handler, Job, type JobOptions } from "./job.js";
+import { type AnyJob, type Backend, type Handler, Job, type JobOptions } from "./job.js";
 import { checkInteger, checkOptions } from "./options.js";
 import type { Schema } from "./values.js";
 import { Worker, type WorkerOptions } from "./worker/worker.js";

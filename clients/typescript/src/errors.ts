@@ -1,6 +1,6 @@
 import type { Problem } from "./api.js";
-import type { Handle } from "./cluster/handle.js";
 import { type Duration, notNegative, toMilliseconds } from "./duration.js";
+import type { Handle } from "./handle.js";
 
 /** Base class of this library's errors. */
 export class SchedError extends Error {

@@ -1,9 +1,8 @@
 import type { TaskDocument } from "./api.js";
-import type { App } from "./app.js";
-import type { Handle } from "./cluster/handle.js";
 import type { Context } from "./context.js";
 import { type Duration, notNegative, toText } from "./duration.js";
 import { GiveUp, InvalidValue, ResultNotStored } from "./errors.js";
+import type { Handle } from "./handle.js";
 import { checkInteger, checkOptions } from "./options.js";
 import { decode, encode, type Schema } from "./values.js";
 
@@ -76,6 +75,20 @@ const POLICY_OPTIONS = [
 
 export type AnyJob = Job<never, unknown>;
 
+/** Receiver of an application's calls: the cluster, or a test. */
+export interface Backend {
+  /** Enqueues one call for each argument, which is JSON. */
+  enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]>;
+  handle(job: AnyJob, id: number): Handle<unknown>;
+}
+
+/** The part of an `App` that its jobs and workers use. */
+export interface JobOwner {
+  readonly name: string;
+  readonly jobs: ReadonlyMap<string, AnyJob>;
+  readonly backend: Backend;
+}
+
 /** A function that workers run. `app.job` makes one. */
 export class Job<Args, Result> {
   readonly name: string;
@@ -84,10 +97,10 @@ export class Job<Args, Result> {
   readonly options: JobOptions;
   /** @internal */
   readonly handler: Handler<never, unknown> | undefined;
-  readonly #app: App;
+  readonly #app: JobOwner;
 
   /** @internal */
-  constructor(app: App, name: string, options: JobOptions, handler?: Handler<never, unknown>) {
+  constructor(app: JobOwner, name: string, options: JobOptions, handler?: Handler<never, unknown>) {
     if (!/^[\w.-]+$/.test(name)) throw new RangeError(`job "${name}": expected a name of letters, digits, _, - and dots`);
     checkOptions(name, options, ["args", "result", "queue", "cron", "every", "tz", ...POLICY_OPTIONS]);
     for (const part of ["args", "result"] as const) {

@@ -6,12 +6,12 @@ import { mkdtemp, rm } from "node:fs/promises";
 import { tmpdir } from "node:os";
 import { join } from "node:path";
 import type { App } from "./app.js";
-import { type Backend, ClusterBackend } from "./cluster/backend.js";
+import { ClusterBackend } from "./cluster/backend.js";
 import { readAdminToken } from "./cluster/credentials.js";
-import type { Handle } from "./cluster/handle.js";
 import { AttemptContext, type Context } from "./context.js";
 import { GiveUp, JobCancelled, JobFailed, SchedError, Snooze } from "./errors.js";
-import type { AnyJob, EnqueueOptions, Job } from "./job.js";
+import type { Handle } from "./handle.js";
+import type { AnyJob, Backend, EnqueueOptions, Job } from "./job.js";
 
 /** Enough for a node to start on a busy machine. */
 const START_MS = 30_000;

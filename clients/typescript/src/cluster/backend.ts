@@ -1,7 +1,8 @@
 import type { BatchAnswer, ChangedTask, Problem } from "../api.js";
 import { PartlyEnqueued, Refused } from "../errors.js";
-import type { AnyJob, EnqueueOptions } from "../job.js";
-import { ClusterHandle, type Handle } from "./handle.js";
+import type { Handle } from "../handle.js";
+import type { AnyJob, Backend, EnqueueOptions } from "../job.js";
+import { ClusterHandle } from "./handle.js";
 import { isTemporary, Transport, type TransportOptions } from "./transport.js";
 
 /** Both stay below the limits of a request: 1,000 tasks and 4 MiB. */
@@ -9,13 +10,6 @@ const BATCH_TASKS_MAX = 500;
 const BATCH_BYTES_MAX = 1024 * 1024;
 /** An early repeat of a batch would only add to the load of a slow cluster. */
 const BATCH_TRY_MS = 8000;
-
-/** Receiver of an application's calls: the cluster, or a test. */
-export interface Backend {
-  /** Enqueues one call for each argument, which is JSON. */
-  enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]>;
-  handle(job: AnyJob, id: number): Handle<unknown>;
-}
 
 export class ClusterBackend implements Backend {
   // Private, so that a printed application shows no token.

@@ -2,6 +2,7 @@ import { setTimeout as sleep } from "node:timers/promises";
 import type { RunDetails, TaskDetails } from "../api.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { JobCancelled, JobFailed, Refused, ResultTimeout, Unreachable } from "../errors.js";
+import type { Handle } from "../handle.js";
 import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
 import type { Transport } from "./transport.js";
@@ -14,16 +15,6 @@ const LAST_ANSWER_MS = 2000;
 const OUTAGE_PAUSE_MS = 500;
 /** A longer timer fires at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
-
-/** An enqueued call of a job. */
-export interface Handle<Result> {
-  /** Id of its task. `job.handle(id)` makes a handle from it. */
-  readonly id: number;
-  /** Waits for the end, by default without a limit. Throws `JobFailed`, `JobCancelled`, `ResultNotStored` or `ResultTimeout`. */
-  result(options?: { timeout?: Duration }): Promise<Result>;
-  /** Removes the call, or aborts the signal of its handler. A call that has ended keeps its result. */
-  cancel(): Promise<void>;
-}
 
 /** @internal */
 export class ClusterHandle implements Handle<unknown> {

@@ -5,11 +5,11 @@ import { closeSync, openSync } from "node:fs";
 import { devNull, hostname } from "node:os";
 import { join } from "node:path";
 import { Worker as Thread } from "node:worker_threads";
-import type { App } from "../app.js";
 import type { TransportOptions } from "../cluster/transport.js";
 import type { AttemptContext } from "../context.js";
 import { type Duration, now, toMilliseconds } from "../duration.js";
 import { GiveUp, Refused, SchedError, Snooze } from "../errors.js";
+import type { JobOwner } from "../job.js";
 import { checkInteger, checkOptions } from "../options.js";
 import { formatError, RunningAttempt } from "./running.js";
 import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
@@ -50,7 +50,7 @@ export class Worker {
   readonly name: string;
   /** Resolves when the worker has stopped. Rejects if the cluster refuses its token or its periodic jobs. */
   readonly done: Promise<void>;
-  readonly #app: App;
+  readonly #app: JobOwner;
   readonly #slots: number;
   readonly #mayExit: boolean;
   readonly #shared = new SharedState();
@@ -61,7 +61,7 @@ export class Worker {
   #returned: RunningAttempt[] = [];
 
   /** @internal */
-  constructor(app: App, transport: TransportOptions, options: WorkerOptions) {
+  constructor(app: JobOwner, transport: TransportOptions, options: WorkerOptions) {
     const session = { ...readOptions(app, options), transport, memory: this.#shared.memory } satisfies SessionOptions;
     this.name = session.name;
     this.#app = app;
@@ -192,7 +192,7 @@ function isOutOfFiles(): boolean {
   }
 }
 
-function readOptions(app: App, options: WorkerOptions): Omit<SessionOptions, "transport" | "memory"> {
+function readOptions(app: JobOwner, options: WorkerOptions): Omit<SessionOptions, "transport" | "memory"> {
   checkOptions("work", options, ["slots", "prefetch", "queues", "name", "labels", "grace", "handleSignals", "onStuck"]);
   const { slots = 10, prefetch, labels = {}, grace = "20s", onStuck = "replace" } = options;
   if (!["replace", "abandon", "kill"].includes(onStuck)) throw new RangeError(`onStuck: ${onStuck}; expected replace, abandon or kill`);
