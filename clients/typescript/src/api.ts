@@ -18,3 +18,8 @@ export type PollAnswer = Json<Poll["responses"][200]>;
 export type Assignment = PollAnswer["start"][number];
 export type RunningReport = NonNullable<PollRequest["running"]>[number];
 export type EndedReport = NonNullable<PollRequest["ended"]>[number];
+
+/** Whether an attempt must never overlap another attempt of its run. */
+export function isExclusive(assignment: Assignment): boolean {
+  return assignment.kill_after_ms !== undefined;
+}

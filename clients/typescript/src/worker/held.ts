@@ -25,11 +25,6 @@ export class HeldAttempt {
     readonly assignment: Assignment,
   ) {}
 
-  /** Whether it must not overlap another attempt. */
-  get isExclusive(): boolean {
-    return this.assignment.kill_after_ms !== undefined;
-  }
-
   /** Keeps a time from counting towards its limits. */
   excuse(ms: number): void {
     if (this.startedAt !== undefined) this.startedAt += ms;

@@ -4,7 +4,7 @@ import type { ChildProcess } from "node:child_process";
 import { realpathSync } from "node:fs";
 import { join } from "node:path";
 import { inspect } from "node:util";
-import type { Assignment } from "../api.js";
+import { type Assignment, isExclusive } from "../api.js";
 import { AttemptContext } from "../context.js";
 import { now } from "../duration.js";
 import { GiveUp, Snooze, Stopped } from "../errors.js";
@@ -62,8 +62,7 @@ export class RunningAttempt implements Scope {
     }
     if (this.#isStopped) this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
     // The programs of other failed jobs stay, because one may be a helper that all jobs share.
-    const isExclusive = this.context.assignment.kill_after_ms !== undefined;
-    if (this.#isStopped || (isExclusive && this.ending.outcome === "failed")) this.killProcesses();
+    if (this.#isStopped || (isExclusive(this.context.assignment) && this.ending.outcome === "failed")) this.killProcesses();
     this.#children?.release();
     if (this.#folder) ignoringErrors(() => process.chdir(this.#folder!));
     this.ending.ended_at_ms = Date.now();

@@ -2,7 +2,7 @@
 
 import { randomBytes } from "node:crypto";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
-import type { Assignment, PollAnswer, PollRequest, Problem } from "../api.js";
+import { type Assignment, isExclusive, type PollAnswer, type PollRequest, type Problem } from "../api.js";
 import { isTemporary, Transport } from "../cluster/transport.js";
 import { now } from "../duration.js";
 import { Refused } from "../errors.js";
@@ -302,7 +302,7 @@ class Session {
     held.isStuck = true;
     if (this.#options.onStuck === "kill") return this.#reportAndKill(Math.min(time + LAST_REPORT_MS, leaseEndsAt));
     // The report of an exclusive attempt would let the next one start beside it.
-    if (held.isExclusive && (this.#isReplacing || !isPastGrace)) return;
+    if (isExclusive(held.assignment) && (this.#isReplacing || !isPastGrace)) return;
     this.#abandoned.set(attempt, run);
     this.#end({ attempt, outcome: held.stop.outcome });
   }
