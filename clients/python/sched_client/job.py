@@ -13,7 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
+from typing import Any, Generic, Literal, ParamSpec, Protocol, Self, TypedDict, TypeVar, Unpack, cast
 from uuid import UUID
 
 from .client import Accepted, Record
@@ -29,9 +29,6 @@ from .encoding import (
     unstored_result,
 )
 from .errors import JobCancelled, JobFailed, NotFound, Unreachable, WrongState
-
-if TYPE_CHECKING:
-    from .app import App
 
 P = ParamSpec("P")
 #: The result of a job, and what a direct call returns. They differ for an ``async`` function.
@@ -86,10 +83,20 @@ class Backend(Protocol):
     def dequeue(self, task: int, /, *, kill: bool) -> object: ...
 
 
+class JobOwner(Protocol):
+    """An :class:`App`, as its jobs see it."""
+
+    name: str
+    jobs: dict[str, Job[..., Any, Any]]
+
+    @property
+    def _backend(self) -> Backend: ...
+
+
 class Job(Generic[P, R, D]):
     """A function that workers can run. :meth:`App.job` creates it."""
 
-    def __init__(self, app: App, function: Callable[P, D], options: JobOptions) -> None:
+    def __init__(self, app: JobOwner, function: Callable[P, D], options: JobOptions) -> None:
         _check_names(options, JobOptions)
         functools.update_wrapper(self, function)
         self.app = app

@@ -17,11 +17,10 @@ from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
 
-from .app import App
 from .client import Accepted, Client, Record
 from .context import CURRENT, local_context
 from .errors import SchedError
-from .job import Call
+from .job import Call, JobOwner
 from .keys import admin_token
 
 T = TypeVar("T")
@@ -33,7 +32,7 @@ PROGRAM_TIMEOUT = 60.0
 class Queue:
     """Calls in memory. Arguments and results pass through JSON as usual. Delays, keys, rates and tries have no effect."""
 
-    def __init__(self, app: App, inline: bool) -> None:
+    def __init__(self, app: JobOwner, inline: bool) -> None:
         self.calls: list[Call[Any]] = []
         """All calls so far, also those that have run."""
         self._app = app
@@ -80,7 +79,7 @@ def _execute(id: int, call: Call[Any], try_number: int) -> Any:
 
 
 @contextmanager
-def capture(app: App, *, inline: bool = False) -> Iterator[Queue]:
+def capture(app: JobOwner, *, inline: bool = False) -> Iterator[Queue]:
     """Keeps the app's calls in memory instead of sending them. With ``inline``, each runs when it is enqueued."""
     with patch.object(app, "_capture", Queue(app, inline)) as queue:
         yield queue
