@@ -75,7 +75,7 @@ def test_cluster_recovers_when_500_callers_and_100_workers_return_at_once(app: A
     returned_at, total = time.monotonic(), len(CROWDS) * CALLERS * CALLS
     with on_half_a_core(three):
         try:
-            eventually("all calls run", lambda: time.sleep(0.5) or app.events().count("start crowd") >= total, RECOVERY_SECONDS_MAX)
+            eventually("all calls run", lambda: app.events().count("start crowd") >= total, RECOVERY_SECONDS_MAX)
         finally:
             print(f"{app.events().count('start crowd')} of {total} calls have run after {time.monotonic() - returned_at:.0f} s")
         assert sum(crowd.receive() for crowd in crowds) == total
