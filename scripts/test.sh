@@ -9,9 +9,6 @@ trap 'rm -rf "$logs"' EXIT
 PYTHON=.tools/python/bin/python
 [ "${ALL:-}" = 1 ] && conformance=clients/conformance || conformance=clients/conformance/test_examples.py
 
-# The tests start Python hundreds of times, so they share one cache of compiled modules.
-pytest() { PYTHONDONTWRITEBYTECODE='' PYTHONPYCACHEPREFIX=$PWD/target/pycache $PYTHON -m pytest -q "$@"; }
-
 echo "test: compiling" >&2
 cargo test --quiet --locked --workspace --exclude sched-sim --no-run --message-format=json-render-diagnostics >"$logs/programs" &
 scripts/setup.sh test || { wait; exit 1; }
@@ -19,13 +16,13 @@ wait $!
 
 echo "test: running, after $SECONDS s" >&2
 status=0
-pytest clients/python >"$logs/python" 2>&1 &
+$PYTHON -m pytest -q clients/python >"$logs/python" 2>&1 &
 $PYTHON scripts/run-tests.py <"$logs/programs" || status=1
 wait $! || status=1
 cat "$logs/python"
 # These tests run after the others, two for each processor. With four, a worker can need half a minute just to start.
 processors=$($PYTHON -c 'import os; print(os.process_cpu_count())')
-pytest $conformance --numprocesses $((2 * processors)) --maxprocesses 8 --dist worksteal || status=1
+$PYTHON -m pytest -q $conformance --numprocesses $((2 * processors)) --maxprocesses 8 --dist worksteal || status=1
 # Not beside those: Linux shares processors among sessions, and each of their many programs has its own.
 { npm test --silent --prefix clients/typescript && npm test --silent --prefix examples/node; } >"$logs/typescript" 2>&1 &
 cargo test --quiet --locked --workspace --exclude sched-sim --doc >"$logs/doc" 2>&1 || { cat "$logs/doc"; status=1; }

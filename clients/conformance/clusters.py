@@ -27,6 +27,9 @@ SOON = 30.0
 #: First and longest pause between two checks of a condition. Most checks cost a node a TLS handshake, and frequent ones starve it.
 PAUSE_MIN, PAUSE_MAX = 0.05, 0.4
 
+# The tests start Python hundreds of times. Without a shared cache of compiled modules, each start would take a second.
+os.environ.update(PYTHONDONTWRITEBYTECODE="", PYTHONPYCACHEPREFIX=f"{REPOSITORY}/target/pycache")
+
 
 def eventually(what: str, look: Callable[[], Any], limit: float = SOON) -> Any:
     """Looks until it returns something; what it raised last is shown when time is up."""

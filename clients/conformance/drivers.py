@@ -37,9 +37,7 @@ class Process:
     isolation: ClassVar[dict[str, Any]] = {"start_new_session": True}
 
     def __init__(self, command: Sequence[str], env: dict[str, str], **options: Any) -> None:
-        # Without compiled modules, each of the many Python processes needs a second to start.
-        cache = {"PYTHONDONTWRITEBYTECODE": "", "PYTHONPYCACHEPREFIX": f"{REPOSITORY}/target/pycache"}
-        env = {**os.environ, "PYTHONPATH": f"{REPOSITORY}/clients/python", **cache, **env}
+        env = {**os.environ, "PYTHONPATH": f"{REPOSITORY}/clients/python", **env}
         self.popen = subprocess.Popen(command, env=env, stdin=subprocess.PIPE, text=True, **self.isolation, **options)
 
     def read_line(self) -> str:
