@@ -45,7 +45,7 @@ verify: lint test ## run lint and all tests, before a push
 
 fix: setup ## apply formatting and clippy's suggestions
 	@cargo fmt --all
-	-@.tools/python/bin/python -m ruff format --quiet --no-cache clients/python examples/django examples/fastapi
+	-@.tools/python/bin/python -m ruff format --quiet --no-cache --config clients/ruff.toml clients/python examples/django examples/fastapi
 	cargo clippy --locked --workspace --all-targets --fix --allow-dirty --allow-staged
 
 golden: build ## rewrite the expected output of golden tests; review the diff
@@ -95,7 +95,7 @@ image: build ## build a container image from local binaries; BINARIES=build comp
 
 book: ## build docs/ as a book with search, in target/book
 	@scripts/setup.sh book
-	.tools/bin/mdbook build
+	.tools/bin/mdbook build docs
 
 smoke: build ## test each form of deployment that this machine supports: start it, run one task, stop it
 	@deploy/smoke.sh

@@ -45,7 +45,7 @@ scripts_parse() {
 }
 
 python_style() {
-    local flags=(--quiet --no-cache clients/python clients/conformance examples/django examples/fastapi)
+    local flags=(--quiet --no-cache --config clients/ruff.toml clients/python clients/conformance examples/django examples/fastapi)
     .tools/python/bin/python -m ruff check "${flags[@]}" && .tools/python/bin/python -m ruff format --check "${flags[@]}"
 }
 

@@ -1,9 +1,9 @@
 #!/usr/bin/env bash
-# Tests a rolling upgrade: builds the last release in RELEASES, and runs its programs and those of this checkout in one cluster.
+# Tests a rolling upgrade: builds the last release in tests/RELEASES, and runs its programs and those of this checkout in one cluster.
 set -euo pipefail
 cd "$(dirname "${BASH_SOURCE[0]}")/.."
 
-read -r version commit < <(tail -n 1 RELEASES)
+read -r version commit < <(tail -n 1 tests/RELEASES)
 git cat-file -e "$commit^{commit}" || { echo "mixed: this clone lacks the commit of $version; run 'git fetch --unshallow'" >&2; exit 1; }
 
 old=$PWD/.tools/releases/$commit

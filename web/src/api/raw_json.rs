@@ -1,6 +1,6 @@
 //! Parts of JSON texts, as they were written. Payloads and results pass through a node unchanged, and a result needs no memory for a tree.
 //!
-//! `RawValue` of serde_json does the same, but `deny.toml` forbids its feature.
+//! `RawValue` of serde_json does the same, but `.cargo/deny.toml` forbids its feature.
 
 use serde::Serialize;
 use serde::de::IgnoredAny;
