@@ -2,7 +2,7 @@
 # Installs missing tools and libraries. Safe to run again: a second run changes nothing.
 #
 #   scripts/setup.sh build   C++ compilers, libclang and jemalloc: what `cargo build` needs
-#   scripts/setup.sh lint    cargo-deny, cargo-audit and ruff in .tools/
+#   scripts/setup.sh lint    rustfmt and clippy; cargo-deny, cargo-audit and ruff in .tools/
 #   scripts/setup.sh test    python-dateutil and the Python client's dependencies in .tools/; Chromium and its driver for
 #                            the dashboard; ntfy for alerts; curl and openssl for the commands in docs/
 #   scripts/setup.sh prove   docker, docker-compose, podman, busybox, debootstrap, kubectl, helm and promtool for the deployment tests,
@@ -161,6 +161,7 @@ prebuilt_tool() {
 }
 
 lint() {
+    { cargo fmt --version && cargo clippy --version; } >/dev/null 2>&1 || rustup component add rustfmt clippy
     prebuilt_tool cargo-audit "$CARGO_AUDIT" --no-default-features
     prebuilt_tool cargo-deny "$CARGO_DENY"
     rm -rf "$TOOLS/target"
