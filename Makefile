@@ -15,7 +15,7 @@ PROFILE ?= prove
 PROGRAMS := cargo build --quiet --locked --profile $(PROFILE) --workspace --bins
 # What users run, in target/release. PGO=1 trains the compiler with the benchmarks.
 RELEASE := scripts/release.sh
-JOBS = .tools/python/bin/python bench/jobs/run.py $(LOADS) $(if $(AGAINST),--against $(AGAINST))
+JOBS = .tools/python/bin/python tests/bench/jobs/run.py $(LOADS) $(if $(AGAINST),--against $(AGAINST))
 
 help: ## list the targets
 	@awk -F':.*## ' '/^[a-z-]+:.*## / {printf "  make %-11s %s\n", $$1, $$2}' Makefile

@@ -15,8 +15,8 @@ case $target in
     token | key) where=(-p sched-trust --lib) ;;
     *) where=(-p sched-fuzz --test replay) ;;
 esac
-if [ -z "$target" ] || [ ! -d "fuzz/corpus/$target" ]; then
-    echo "fuzz: unknown target '$target'; expected one of: $(ls fuzz/corpus | tr '\n' ' ')" >&2
+if [ -z "$target" ] || [ ! -d "tests/fuzz/corpus/$target" ]; then
+    echo "fuzz: unknown target '$target'; expected one of: $(ls tests/fuzz/corpus | tr '\n' ' ')" >&2
     exit 2
 fi
 FUZZ_SECONDS=$seconds cargo test --locked "${where[@]}" "fuzz_$target" -- --nocapture

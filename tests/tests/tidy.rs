@@ -8,9 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// Folders to check; build output is elsewhere.
-const FOLDERS: [&str; 22] = [
+const FOLDERS: [&str; 20] = [
     "core", "storage", "proto", "trust", "raft", "clients", "document", "import", "worker", "web", "node", "cli",
-    "deploy", "tests", "bench", "fuzz", "sim", "scripts", "findings", "docs", ".ci", ".github",
+    "deploy", "tests", "scripts", "findings", "docs", ".cargo", ".ci", ".github",
 ];
 
 /// A text file of the repository.

@@ -1,4 +1,4 @@
-// Jobs that misbehave, and a healthy one. They use no job library, so bench/jobs/neighbours.py also runs them on BullMQ.
+// Jobs that misbehave, and a healthy one. They use no job library, so tests/bench/jobs/neighbours.py also runs them on BullMQ.
 
 const assert = require("node:assert");
 const { AsyncLocalStorage } = require("node:async_hooks");

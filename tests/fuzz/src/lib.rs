@@ -1,7 +1,7 @@
 //! A fuzzer for parsers that runs in ordinary tests on the stable toolchain.
 //!
 //! A target is a function from input bytes to a text that describes the outcome. [`run`] gives it the saved corpus
-//! (`fuzz/corpus/TARGET/`, one input per file) and then random mutations, and prints the seed. An input with a new outcome is also mutated
+//! (`tests/fuzz/corpus/TARGET/`, one input per file) and then random mutations, and prints the seed. An input with a new outcome is also mutated
 //! for the rest of the run. This replaces coverage measurement, which needs an instrumented build: the text of an error shows which branch
 //! returned it. No input may panic or take longer than [`CPU_TIME_MAX`]. Inputs that do are saved. Add them to the corpus once the bug is fixed.
 //!
@@ -114,7 +114,7 @@ fn save_input(name: &str, input: &[u8]) -> String {
     }
     let file = std::env::temp_dir().join(format!("fuzz-{name}-{hash:016x}"));
     match std::fs::write(&file, input) {
-        Ok(()) => format!("saved in {}; fix the bug and add the file to fuzz/corpus/{name}/", file.display()),
+        Ok(()) => format!("saved in {}; fix the bug and add the file to tests/fuzz/corpus/{name}/", file.display()),
         Err(error) => format!("could not save it ({error}): {input:?}"),
     }
 }

@@ -1,7 +1,7 @@
 // The application of neighbours.py in Node.js. With kinds of jobs as arguments it enqueues them, and without it is a worker.
 const { writeFileSync } = require("node:fs");
 const { basename } = require("node:path");
-const { healthy, misbehave } = require("../../clients/typescript/test/neighbours.cjs");
+const { healthy, misbehave } = require("../../../clients/typescript/test/neighbours.cjs");
 const { BENCH_SYSTEM: system, BENCH_PORT: port, BENCH_FOLDER: folder } = process.env;
 const SLOTS = 4;
 
@@ -20,7 +20,7 @@ module.exports = async ({ data }) => {
 
 async function main(calls) {
   if (system === "sched") {
-    const app = new (require("../../clients/typescript").App)(basename(folder));
+    const app = new (require("../../../clients/typescript").App)(basename(folder));
     const [good, bad] = [app.job("good", work), app.job("bad", { timeLimit: "2s" }, work)];
     if (calls.length === 0) return app.work({ slots: SLOTS });
     for (const call of calls) await (call.kind === "healthy" ? good : bad).enqueue(call);

@@ -17,7 +17,7 @@ from runpy import run_path
 
 from lab import HERE, Lab, family, free_ports, until
 
-ROOT = HERE.parent.parent
+ROOT = HERE.parents[2]
 PEERS = ROOT / ".tools/peers"
 SYSTEMS = {"python": "`sched`, Python", "celery": "Celery", "sched": "`sched`, Node.js", "bullmq": "BullMQ", "sandbox": "BullMQ, sandboxed"}
 #: Healthy jobs before the bad one, behind it, and after its time limit.

@@ -10,7 +10,7 @@ import sys
 from pathlib import Path
 
 HERE = Path(__file__).resolve().parent
-ROOT = HERE.parent.parent
+ROOT = HERE.parents[2]
 NODE_PEERS = {"bullmq": "BullMQ", "graphile": "Graphile Worker"}
 PYTHON_PEERS = {"celery": "Celery", "procrastinate": "Procrastinate"}
 PEERS = NODE_PEERS | PYTHON_PEERS

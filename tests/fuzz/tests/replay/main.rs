@@ -226,7 +226,7 @@ fn envelope(kind: Kind, body: &[u8]) -> Vec<u8> {
 
 /// Returns the body of a record kind's golden file.
 fn read_golden_body(kind: &str) -> Vec<u8> {
-    let file = format!("../core/testdata/encoding/{kind}.{}.hex", codec::VERSION);
+    let file = format!("../../core/testdata/encoding/{kind}.{}.hex", codec::VERSION);
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join(file);
     let text = std::fs::read_to_string(&file).unwrap_or_else(|error| panic!("{}: {error}", file.display()));
     let digits: Vec<u8> = text.bytes().filter(u8::is_ascii_hexdigit).collect();

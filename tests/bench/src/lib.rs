@@ -1,4 +1,4 @@
-//! Benchmarks: calls, failovers and pages; `bench/jobs` has the loads that peers can do too.
+//! Benchmarks: calls, failovers and pages; `tests/bench/jobs` has the loads that peers can do too.
 //! Each part starts its own cluster, so that no part slows the next.
 //! Only the last ones share a cluster, because it takes long to fill ([`LongQueue`]).
 //!
