@@ -60,7 +60,7 @@ sim: setup ## run the simulation: SEEDS=N seeds, beginning with SEED=S; LOG=1 pr
 fuzz: build ## fuzz one parser: TARGET=rule SECONDS=60
 	@scripts/fuzz.sh "$(TARGET)" "$(or $(SECONDS),60)"
 
-bench: setup ## measure the release build: docs/benchmarks.md; AGAINST=DIR compares it with another checkout
+bench: setup ## measure the release build: docs/explanation/benchmarks.md; AGAINST=DIR compares it with another checkout
 	@scripts/setup.sh client
 	$(PROGRAMS)
 	$(RELEASE)

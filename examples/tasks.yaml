@@ -7,7 +7,7 @@
 # `echo` to run it. Commands run without a shell, in the work folder of the worker; start one with [/bin/sh, -c, "…"] for
 # pipes and variables. Quote cron expressions: a bare * has a meaning of its own in YAML.
 #
-# All fields: docs/tasks.md. All forms of schedule: docs/schedules.md.
+# All fields: docs/reference/tasks.md. All forms of schedule: docs/reference/schedules.md.
 
 # A database backup at 02:30 local time. A failed backup is tried again after 5 and 10 minutes.
 - name: dump-database
@@ -94,7 +94,7 @@
       subject: The domain example.org expires on 1 May
       text: Renew it at the registrar.
 
-# Work for a program of your own, which takes it from the queue `images` (docs/remote-workers.md). Until such a program
+# Work for a program of your own, which takes it from the queue `images` (docs/reference/remote-workers.md). Until such a program
 # is connected, the run waits.
 - name: resize-images
   labels: {team: shop}

@@ -36,7 +36,7 @@ install_files() {
     install -Dt "$root/lib/systemd/system" deploy/systemd/*.service
     install -Dt "$root/usr/share/sched/observability" deploy/observability/*
     install -D LICENSE "$root/usr/share/doc/sched/copyright"
-    cp --parents README.md CHANGELOG.md docs/*.md examples/*.* "$root/usr/share/doc/sched"
+    cp --parents README.md CHANGELOG.md docs/*.md docs/{tutorials,guides,reference,explanation}/*.md examples/*.* "$root/usr/share/doc/sched"
     for program in schednode schedworker schedcli; do "$TARGET_DIR/$program" write-manual "$root/usr/share"; done
     "$TARGET_DIR/schedcli" export --schema >"$root/usr/share/sched/tasks.schema.json"
     find "$root/usr/share/man" -type f -exec gzip -9n {} +

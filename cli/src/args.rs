@@ -435,7 +435,7 @@ pub(crate) struct Paging {
 pub(crate) struct NextOccurrencesArgs {
     #[command(flatten)]
     pub(crate) schedule: RecurrenceFlags,
-    /// Explain an expression of another system; see docs/moving-in.md
+    /// Explain an expression of another system; see docs/guides/moving-in.md
     #[arg(long, value_name = "SYSTEM", value_parser = source_system_parser(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
     pub(crate) from: Option<String>,
     /// With --from: the expression

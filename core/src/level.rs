@@ -5,7 +5,7 @@
 //! members support the next one, and either an operator requests it or a day has passed.
 //!
 //! To change a format, raise [`SUPPORTED_FEATURE_LEVEL_MAX`], write the old format while [`SchedulerMetadata::has_feature_level`] is false, and describe the level in
-//! `docs/compatibility.md`.
+//! `docs/reference/compatibility.md`.
 
 use crate::tables::SchedulerMetadata;
 

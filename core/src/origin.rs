@@ -1,4 +1,4 @@
-//! What follows from the origin of a run. `docs/semantics.md` prints the table.
+//! What follows from the origin of a run. `docs/reference/semantics.md` prints the table.
 
 use crate::run::RunOrigin;
 

@@ -4,7 +4,7 @@
 use sched_core::run::RunOrigin;
 use sched_core::{RunId, TaskId, Timestamp};
 
-const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/semantics.md");
+const PAGE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/semantics.md");
 const HEAD_END: &str = "counts for health and retention |\n|---|---|---|---|---|\n";
 
 fn row(name: &str, origin: &RunOrigin) -> String {
@@ -37,6 +37,6 @@ fn documented_table_of_origins_matches_the_rules() {
         let page = format!("{before}{HEAD_END}{}{}", rows.concat(), &rest[written.len()..]);
         std::fs::write(PAGE, page).expect("writable page");
     } else {
-        assert_eq!(written, rows.concat(), "UPDATE_GOLDEN=1 rewrites docs/semantics.md");
+        assert_eq!(written, rows.concat(), "UPDATE_GOLDEN=1 rewrites docs/reference/semantics.md");
     }
 }

@@ -1,7 +1,7 @@
 # Settings for Prometheus to watch a cluster and to raise alarms. Create the two files beside it:
 #
 #   schedcli token create prometheus --role viewer --program --expires never > sched.token
-#   curl -s http://node1.example.net:7400/trust > sched.crt       # compare the fingerprint, see docs/security.md
+#   curl -s http://node1.example.net:7400/trust > sched.crt       # compare the fingerprint, see docs/reference/security.md
 scrape_configs:
   - job_name: sched
     scheme: https

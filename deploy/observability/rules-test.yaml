@@ -55,12 +55,12 @@ tests:
         alertname: SchedNoLeader
         exp_alerts:
           - exp_labels: { job: sched, severity: critical }
-            exp_annotations: { summary: "sched has no leader: no task starts", runbook: docs/runbook.md#schednoleader }
+            exp_annotations: { summary: "sched has no leader: no task starts", runbook: docs/guides/runbook.md#schednoleader }
       - eval_time: 5m
         alertname: SchedNodeDown
         exp_alerts:
           - exp_labels: { job: sched, instance: a, severity: warning }
-            exp_annotations: { summary: "Node a of sched does not answer", runbook: docs/runbook.md#schednodedown }
+            exp_annotations: { summary: "Node a of sched does not answer", runbook: docs/guides/runbook.md#schednodedown }
 
   - name: critical alerts stay when the last node dies, under any name of the job
     interval: 1m
@@ -74,19 +74,19 @@ tests:
         alertname: SchedNoLeader
         exp_alerts:
           - exp_labels: { job: cron, severity: critical }
-            exp_annotations: { summary: "cron has no leader: no task starts", runbook: docs/runbook.md#schednoleader }
+            exp_annotations: { summary: "cron has no leader: no task starts", runbook: docs/guides/runbook.md#schednoleader }
       - eval_time: 30m
         alertname: SchedNodeDown
         exp_alerts:
           - exp_labels: { job: cron, instance: a, severity: warning }
-            exp_annotations: { summary: "Node a of cron does not answer", runbook: docs/runbook.md#schednodedown }
+            exp_annotations: { summary: "Node a of cron does not answer", runbook: docs/guides/runbook.md#schednodedown }
       - eval_time: 30m
         alertname: SchedTaskProblem
         exp_alerts:
           - exp_labels: { job: cron, namespace: shop, kind: failing, name: backup, severity: critical }
             exp_annotations:
               summary: "backup in namespace shop has a problem: failing"
-              runbook: docs/runbook.md#schedtaskproblem
+              runbook: docs/guides/runbook.md#schedtaskproblem
 
   - name: a problem that has closed raises no alert
     interval: 1m
@@ -111,7 +111,7 @@ tests:
           - exp_labels: { job: sched, namespace: shop, kind: failing, name: backup, severity: critical }
             exp_annotations:
               summary: "backup in namespace shop has a problem: failing"
-              runbook: docs/runbook.md#schedtaskproblem
+              runbook: docs/guides/runbook.md#schedtaskproblem
 
   - name: runs wait, start late and are lost
     interval: 1m
@@ -131,28 +131,28 @@ tests:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "Runs of sched have been waiting for a worker for ten minutes; 8 are waiting now"
-              runbook: docs/runbook.md#schedrunswait
+              runbook: docs/guides/runbook.md#schedrunswait
       - eval_time: 30m
         alertname: SchedRunsLate
         exp_alerts:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "One run in a hundred of sched starts more than 14.8s late"
-              runbook: docs/runbook.md#schedrunslate
+              runbook: docs/guides/runbook.md#schedrunslate
       - eval_time: 10m
         alertname: SchedRunsLost
         exp_alerts:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "The outcome of 2 runs of sched is unknown"
-              runbook: docs/runbook.md#schedrunslost
+              runbook: docs/guides/runbook.md#schedrunslost
       - eval_time: 35m
         alertname: SchedOccurrencesMissed
         exp_alerts:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "Tasks of sched did not run when they were due"
-              runbook: docs/runbook.md#schedoccurrencesmissed
+              runbook: docs/guides/runbook.md#schedoccurrencesmissed
 
   - name: clocks, disks and the journal of a worker
     interval: 1m
@@ -171,35 +171,35 @@ tests:
           - exp_labels: { job: sched, severity: critical }
             exp_annotations:
               summary: "The clocks of the nodes of sched differ too much: no task starts"
-              runbook: docs/runbook.md#schedclocksapart
+              runbook: docs/guides/runbook.md#schedclocksapart
       - eval_time: 10m
         alertname: SchedClockWrong
         exp_alerts:
           - exp_labels: { job: sched, node: 2, severity: warning }
             exp_annotations:
               summary: "The clock of node 2 of sched is wrong by 1h 0m 0s"
-              runbook: docs/runbook.md#schedclockwrong
+              runbook: docs/guides/runbook.md#schedclockwrong
       - eval_time: 10m
         alertname: SchedWorkRefused
         exp_alerts:
           - exp_labels: { job: sched, severity: critical }
             exp_annotations:
               summary: "sched refuses new tasks, because the disks of its nodes are almost full"
-              runbook: docs/runbook.md#schedworkrefused
+              runbook: docs/guides/runbook.md#schedworkrefused
       - eval_time: 10m
         alertname: SchedDiskLow
         exp_alerts:
           - exp_labels: { job: sched, instance: b, severity: warning }
             exp_annotations:
               summary: "The disk of node b of sched is almost full"
-              runbook: docs/runbook.md#scheddisklow
+              runbook: docs/guides/runbook.md#scheddisklow
       - eval_time: 10m
         alertname: SchedWorkerFaulty
         exp_alerts:
           - exp_labels: { job: sched, instance: b, severity: warning }
             exp_annotations:
               summary: "Node b of sched runs without its worker"
-              runbook: docs/runbook.md#schedworkerfaulty
+              runbook: docs/guides/runbook.md#schedworkerfaulty
       - { eval_time: 20m, alertname: SchedShutDown }
       - eval_time: 35m
         alertname: SchedShutDown
@@ -207,7 +207,7 @@ tests:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "sched has been shut down for half an hour: tasks are accepted and do not run"
-              runbook: docs/runbook.md#schedshutdown
+              runbook: docs/guides/runbook.md#schedshutdown
 
   - name: a node is behind, and the leader changes often
     interval: 1m
@@ -222,14 +222,14 @@ tests:
           - exp_labels: { job: sched, instance: b, severity: warning }
             exp_annotations:
               summary: "Node b of sched has been far behind the others for five minutes"
-              runbook: docs/runbook.md#schednodebehind
+              runbook: docs/guides/runbook.md#schednodebehind
       - eval_time: 15m
         alertname: SchedLeaderUnstable
         exp_alerts:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "The leader of sched changed more than three times in ten minutes"
-              runbook: docs/runbook.md#schedleaderunstable
+              runbook: docs/guides/runbook.md#schedleaderunstable
 
   - name: refused calls and strangers, failed notifications and searches
     interval: 1m
@@ -249,14 +249,14 @@ tests:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "sched has been refusing calls for ten minutes, because there are too many"
-              runbook: docs/runbook.md#schedoverloaded
+              runbook: docs/guides/runbook.md#schedoverloaded
       - eval_time: 30m
         alertname: SchedStrangers
         exp_alerts:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "Nodes or workers of another cluster call sched"
-              runbook: docs/runbook.md#schedstrangers
+              runbook: docs/guides/runbook.md#schedstrangers
       - { eval_time: 15m, alertname: SchedNotificationsFail }
       - eval_time: 30m
         alertname: SchedNotificationsFail
@@ -264,11 +264,11 @@ tests:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "sched could not deliver notifications or heartbeats"
-              runbook: docs/runbook.md#schednotificationsfail
+              runbook: docs/guides/runbook.md#schednotificationsfail
       - eval_time: 30m
         alertname: SchedSearchGaveUp
         exp_alerts:
           - exp_labels: { job: sched, severity: warning }
             exp_annotations:
               summary: "sched has not found the next run time of a task"
-              runbook: docs/runbook.md#schedsearchgaveup
+              runbook: docs/guides/runbook.md#schedsearchgaveup

@@ -1,4 +1,4 @@
-# Alerts and recorded series for Prometheus. docs/runbook.md has a page for each alert.
+# Alerts and recorded series for Prometheus. docs/guides/runbook.md has a page for each alert.
 #
 # All expressions group by `job`, so one Prometheus can watch several clusters: give each a scrape job of its own, with any name.
 groups:
@@ -24,7 +24,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} has no leader: no task starts"
-          runbook: docs/runbook.md#schednoleader
+          runbook: docs/guides/runbook.md#schednoleader
 
       - alert: SchedNodeDown
         expr: up == 0 and on (job) job:sched_known:group
@@ -33,7 +33,7 @@ groups:
           severity: warning
         annotations:
           summary: "Node {{ $labels.instance }} of {{ $labels.job }} does not answer"
-          runbook: docs/runbook.md#schednodedown
+          runbook: docs/guides/runbook.md#schednodedown
 
       # The leader's list counts. Without a leader, the last known problems stay.
       - alert: SchedTaskProblem
@@ -47,7 +47,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.name }} in namespace {{ $labels.namespace }} has a problem: {{ $labels.kind }}"
-          runbook: docs/runbook.md#schedtaskproblem
+          runbook: docs/guides/runbook.md#schedtaskproblem
 
       - alert: SchedRunsWait
         expr: min_over_time(job:sched_runs_ready:max[10m]) > 0
@@ -55,7 +55,7 @@ groups:
           severity: warning
         annotations:
           summary: "Runs of {{ $labels.job }} have been waiting for a worker for ten minutes; {{ $value }} are waiting now"
-          runbook: docs/runbook.md#schedrunswait
+          runbook: docs/guides/runbook.md#schedrunswait
 
       - alert: SchedRunsLate
         expr: histogram_quantile(0.99, sum by (job, le) (rate(sched_run_lateness_seconds_bucket[10m]))) > 5
@@ -64,7 +64,7 @@ groups:
           severity: warning
         annotations:
           summary: "One run in a hundred of {{ $labels.job }} starts more than {{ $value | humanizeDuration }} late"
-          runbook: docs/runbook.md#schedrunslate
+          runbook: docs/guides/runbook.md#schedrunslate
 
       - alert: SchedRunsLost
         expr: max by (job) (sched_runs{state="lost"}) > 0
@@ -73,7 +73,7 @@ groups:
           severity: warning
         annotations:
           summary: "The outcome of {{ $value }} runs of {{ $labels.job }} is unknown"
-          runbook: docs/runbook.md#schedrunslost
+          runbook: docs/guides/runbook.md#schedrunslost
 
       - alert: SchedOccurrencesMissed
         expr: sum by (job) (increase(sched_occurrences_missed_total[10m])) > 0
@@ -81,7 +81,7 @@ groups:
           severity: warning
         annotations:
           summary: "Tasks of {{ $labels.job }} did not run when they were due"
-          runbook: docs/runbook.md#schedoccurrencesmissed
+          runbook: docs/guides/runbook.md#schedoccurrencesmissed
 
       - alert: SchedShutDown
         expr: max by (job) (sched_scheduler_shut_down) == 1
@@ -90,7 +90,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has been shut down for half an hour: tasks are accepted and do not run"
-          runbook: docs/runbook.md#schedshutdown
+          runbook: docs/guides/runbook.md#schedshutdown
 
       - alert: SchedClocksApart
         expr: max by (job) (sched_clocks_apart) == 1
@@ -99,7 +99,7 @@ groups:
           severity: critical
         annotations:
           summary: "The clocks of the nodes of {{ $labels.job }} differ too much: no task starts"
-          runbook: docs/runbook.md#schedclocksapart
+          runbook: docs/guides/runbook.md#schedclocksapart
 
       - alert: SchedClockWrong
         expr: max by (job, node) (abs(sched_voter_clock_ahead_seconds)) > 0.5
@@ -108,7 +108,7 @@ groups:
           severity: warning
         annotations:
           summary: "The clock of node {{ $labels.node }} of {{ $labels.job }} is wrong by {{ $value | humanizeDuration }}"
-          runbook: docs/runbook.md#schedclockwrong
+          runbook: docs/guides/runbook.md#schedclockwrong
 
       - alert: SchedWorkRefused
         expr: max by (job) (sched_work_refused) == 1
@@ -117,7 +117,7 @@ groups:
           severity: critical
         annotations:
           summary: "{{ $labels.job }} refuses new tasks, because the disks of its nodes are almost full"
-          runbook: docs/runbook.md#schedworkrefused
+          runbook: docs/guides/runbook.md#schedworkrefused
 
       - alert: SchedDiskLow
         expr: sched_disk_low == 1
@@ -126,7 +126,7 @@ groups:
           severity: warning
         annotations:
           summary: "The disk of node {{ $labels.instance }} of {{ $labels.job }} is almost full"
-          runbook: docs/runbook.md#scheddisklow
+          runbook: docs/guides/runbook.md#scheddisklow
 
       - alert: SchedWorkerFaulty
         expr: sched_worker_faulty == 1
@@ -135,7 +135,7 @@ groups:
           severity: warning
         annotations:
           summary: "Node {{ $labels.instance }} of {{ $labels.job }} runs without its worker"
-          runbook: docs/runbook.md#schedworkerfaulty
+          runbook: docs/guides/runbook.md#schedworkerfaulty
 
       - alert: SchedNodeBehind
         expr: max by (job) (sched_log_applied_index) - on (job) group_right sched_log_applied_index > 50000
@@ -145,7 +145,7 @@ groups:
         annotations:
           # Without a number: a new node has index 0, and the log of a restored cluster begins at a very high one.
           summary: "Node {{ $labels.instance }} of {{ $labels.job }} has been far behind the others for five minutes"
-          runbook: docs/runbook.md#schednodebehind
+          runbook: docs/guides/runbook.md#schednodebehind
 
       - alert: SchedLeaderUnstable
         expr: sum by (job) (increase(sched_elections_won_total[10m])) > 3
@@ -153,7 +153,7 @@ groups:
           severity: warning
         annotations:
           summary: "The leader of {{ $labels.job }} changed more than three times in ten minutes"
-          runbook: docs/runbook.md#schedleaderunstable
+          runbook: docs/guides/runbook.md#schedleaderunstable
 
       - alert: SchedOverloaded
         expr: sum by (job) (rate(sched_calls_overloaded_total[5m]) + rate(sched_proposals_overloaded_total[5m])) > 0
@@ -162,7 +162,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has been refusing calls for ten minutes, because there are too many"
-          runbook: docs/runbook.md#schedoverloaded
+          runbook: docs/guides/runbook.md#schedoverloaded
 
       - alert: SchedStrangers
         expr: sum by (job) (increase(sched_peer_messages_refused_total[10m]) + increase(sched_workers_refused_total[10m])) > 0
@@ -171,7 +171,7 @@ groups:
           severity: warning
         annotations:
           summary: "Nodes or workers of another cluster call {{ $labels.job }}"
-          runbook: docs/runbook.md#schedstrangers
+          runbook: docs/guides/runbook.md#schedstrangers
 
       - alert: SchedNotificationsFail
         expr: >-
@@ -181,7 +181,7 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} could not deliver notifications or heartbeats"
-          runbook: docs/runbook.md#schednotificationsfail
+          runbook: docs/guides/runbook.md#schednotificationsfail
 
       - alert: SchedSearchGaveUp
         expr: sum by (job) (increase(sched_searches_gave_up_total[1h])) > 0
@@ -189,4 +189,4 @@ groups:
           severity: warning
         annotations:
           summary: "{{ $labels.job }} has not found the next run time of a task"
-          runbook: docs/runbook.md#schedsearchgaveup
+          runbook: docs/guides/runbook.md#schedsearchgaveup

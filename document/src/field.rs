@@ -217,7 +217,7 @@ rows! {
     SCHEDULE_TZ "schedule.tz" "Z" Text of &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_AT, name::SCHEDULE_EVERY],
         "Zone of cron, rules and local times, by its IANA name [default: UTC; a local time needs one]";
     SCHEDULE_DST "schedule.dst" "POLICY" Word(DstPolicy::ALL.map(|(dst, word)| (word, dst_policy_help(dst)))) of WALL_CLOCK_SCHEDULE_FIELDS,
-        "What happens to local times that a clock change skips or repeats; see docs/schedules.md [default: shift]";
+        "What happens to local times that a clock change skips or repeats; see docs/reference/schedules.md [default: shift]";
     SCHEDULE_BEFORE "schedule.before" "D" Text of &[name::SCHEDULE_AT],
         "Run this long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event";
     ACTION_COMMAND "action.command" "CMD ARG" Command => Texts(Command.argv, Container.command),

@@ -15,7 +15,7 @@ impl JsonSchema for Document {
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
         let mut schema = section_schema("");
-        let text = "A task, as in the files of `schedcli enqueue -f`. docs/tasks.md explains the fields.";
+        let text = "A task, as in the files of `schedcli enqueue -f`. docs/reference/tasks.md explains the fields.";
         schema.insert("description".to_owned(), text.into());
         schema.insert("required".to_owned(), json!(["action"]));
         schema.into()

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Tests the chart, the kustomizations and Jobs on a real Kubernetes. The commands of docs/kubernetes.md run as printed. Needs root.
+# Tests the chart, the kustomizations and Jobs on a real Kubernetes. The commands of docs/guides/kubernetes.md run as printed. Needs root.
 #
 #   tests/kubernetes/run.sh [PART…]    `chart`, `jobs`; the default is both
 #   TARGET_DIR=…                       folder of the programs (default: target/debug)
@@ -49,11 +49,11 @@ prints() {
     [[ $output =~ $1 ]] || { echo "expected $1 in: $output"; return 1; }
 }
 
-# Runs the commands of docs/kubernetes.md under a heading: `printed HEADING [NUMBER OF THE BLOCK]`.
+# Runs the commands of docs/guides/kubernetes.md under a heading: `printed HEADING [NUMBER OF THE BLOCK]`.
 printed() {
     local commands
     commands=$(awk -v heading="## $1" -v wanted="${2:-1}" '/^## / { is_here = $0 == heading; count = 0 }
-        /^```$/ { is_inside = 0 } is_inside; is_here && /^```sh$/ { is_inside = ++count == wanted }' "$top/docs/kubernetes.md")
+        /^```$/ { is_inside = 0 } is_inside; is_here && /^```sh$/ { is_inside = ++count == wanted }' "$top/docs/guides/kubernetes.md")
     [ -n "$commands" ]
     eval "$commands"
 }

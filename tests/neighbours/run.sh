@@ -96,7 +96,7 @@ test_nginx() {
     {
         echo "user $(id -un) $(id -gn); daemon off; master_process off; pid $work/nginx.pid; events {} http { access_log off;"
         for kind in client_body proxy fastcgi uwsgi scgi; do echo "${kind}_temp_path $work/$kind;"; done
-        configuration proxies nginx
+        configuration guides/proxies nginx
         echo '}'
     } >nginx.conf
     helper nginx -e stderr -c "$work/nginx.conf"
@@ -105,7 +105,7 @@ test_nginx() {
 
 test_caddy() {
     before_proxy
-    { printf '{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\ngrace_period 1s\n}\n'; configuration proxies caddy; } >Caddyfile
+    { printf '{\nadmin off\nauto_https off\ndefault_bind 127.0.0.1\ngrace_period 1s\n}\n'; configuration guides/proxies caddy; } >Caddyfile
     XDG_DATA_HOME=$work helper caddy run --config Caddyfile
     behind_proxy
 }
@@ -113,7 +113,7 @@ test_caddy() {
 test_haproxy() {
     before_proxy
     cat example.{crt,key} >example.pem
-    configuration proxies haproxy >haproxy.cfg
+    configuration guides/proxies haproxy >haproxy.cfg
     helper haproxy -db -f haproxy.cfg
     behind_proxy
     [[ $(SCHED_TOKEN=$token python_client "Client('127.0.0.1:$port').get_status()" 2>&1) =~ Untrusted.*pass\ TCP ]] || die "Python does not name the proxy"
@@ -126,7 +126,7 @@ start_traefik() {
 
 test_traefik() {
     before_proxy
-    start_traefik proxies
+    start_traefik guides/proxies
     behind_proxy
 }
 
@@ -146,7 +146,7 @@ behind_balancer() {
 test_haproxy_balancer() {
     port=$(free_port)
     cluster 3
-    configuration operations haproxy >haproxy.cfg
+    configuration guides/operations haproxy >haproxy.cfg
     helper haproxy -db -f haproxy.cfg
     behind_balancer
 }
@@ -154,7 +154,7 @@ test_haproxy_balancer() {
 test_traefik_balancer() {
     port=$(free_port)
     cluster 3
-    start_traefik operations
+    start_traefik guides/operations
     behind_balancer
 }
 
@@ -186,7 +186,7 @@ test_editor() {
     schedcli export --schema >schema.json
     schedcli enqueue -f "$top/examples/tasks.yaml"
     schedcli export >exported.yaml
-    configuration tasks yaml >one.yaml
+    configuration reference/tasks yaml >one.yaml
     printf '%s\n' 'tasks: [{action: {sample: ok}}]' --- '{schedule: {every: 1h, calendar: c}, action: {sample: ok}}' --- >several.yaml
     echo '{action: {sampel: ok}}' >a.yaml
     echo '[{action: {sample: ok}, policy: {retries: 3}}]' >b.yaml
@@ -198,7 +198,7 @@ test_editor() {
 test_grpcurl() {
     cluster 1
     local command
-    command=$(localized docs/http.md | grep -A1 '^grpcurl')
+    command=$(localized docs/reference/http.md | grep -A1 '^grpcurl')
     ln -s "$top/proto" proto
     [[ $(SCHED_TOKEN=$token bash -c "$command" 2>&1) =~ Code:\ NotFound ]] || die "an unknown task is not NotFound"
     [[ $(SCHED_TOKEN=x bash -c "$command" 2>&1) =~ Code:\ Unauthenticated ]] || die "a wrong token is not Unauthenticated"

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Types the commands with a prompt in docs/cron.md on three new machines, and checks that their jobs have moved.
+# Types the commands with a prompt in docs/tutorials/cron.md on three new machines, and checks that their jobs have moved.
 #
 #   moving_in.sh NEW_FOLDER PACKAGE     the caller halts the machines in NEW_FOLDER/*
 set -euo pipefail
@@ -31,7 +31,7 @@ on b 'timedatectl set-timezone Asia/Tokyo'
 refusal=$(on b '! TZ=Europe/Lisbon sudo schedcli import crontab 2>&1') || die "the import takes the zone of a login"
 [[ $refusal = *Europe/Lisbon*Asia/Tokyo* ]] || die "$refusal"
 
-mapfile -t lines < <(sed -n 's/^\([abc]\)\$ /\1 /p' docs/cron.md)
+mapfile -t lines < <(sed -n 's/^\([abc]\)\$ /\1 /p' docs/tutorials/cron.md)
 [[ ${#lines[@]} -gt 0 && ${#lines[@]} -le $COMMANDS_MAX ]] || die "the page has ${#lines[@]} commands"
 for line in "${lines[@]}"; do
     host=${line%% *} command=${line#* }

@@ -126,7 +126,7 @@ fn task_docs_list_every_flag_and_field() {
 /// Compares the end of a page with what the program says, or rewrites it.
 fn assert_page_ends_with_table(page: &str, table: &str) {
     const MARK: &str = "from the program itself. -->\n\n";
-    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs").join(page);
+    let path = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference").join(page);
     let page = std::fs::read_to_string(&path).expect("the page");
     let (text, listed) = page.split_once(MARK).expect("the mark");
     if std::env::var_os("UPDATE_GOLDEN").is_some() {

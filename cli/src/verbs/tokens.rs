@@ -61,7 +61,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
             );
         }
         if args.grant.role == RoleArg::Worker && !args.queues.is_empty() {
-            output::print_hint("./your-worker is your own program: see docs/remote-workers.md");
+            output::print_hint("./your-worker is your own program: see docs/reference/remote-workers.md");
         }
     }
     Ok(())

@@ -67,14 +67,9 @@ async fn run_example_block(block: &str) -> String {
 #[tokio::test]
 async fn console_examples_in_docs_match_actual_output() {
     let mut examples = 0;
-    let mut names = vec!["../cli/tests/command_line/transcripts.txt".to_owned()];
-    for entry in std::fs::read_dir(Path::new(REPO_ROOT).join("docs")).expect("a folder") {
-        let name = entry.expect("an entry").file_name().into_string().expect("text");
-        if name.ends_with(".md") {
-            names.push(name);
-        }
-    }
-    for name in &names {
+    let summary = read_page("SUMMARY.md");
+    let pages = summary.lines().filter_map(|line| line.split_once("](")?.1.strip_suffix(')'));
+    for name in pages.chain(["../cli/tests/command_line/transcripts.txt"]) {
         let page = read_page(name);
         examples += page.matches("\n$ schedcli ").count();
         let now = run_page_examples(&page).await;
@@ -110,7 +105,7 @@ fn every_test_named_in_the_docs_exists() {
     for folder in ["core/tests", "cli/tests", "tests/tests", "worker/src/tests"] {
         collect_sources(&Path::new(REPO_ROOT).join(folder), &mut tests);
     }
-    let page = read_page("from-indico.md");
+    let page = read_page("reference/from-indico.md");
     let cells = page.lines().filter_map(|line| line.strip_suffix(" |")?.rsplit_once("| "));
     let mut named = 0;
     for (_, cell) in cells {
@@ -122,7 +117,7 @@ fn every_test_named_in_the_docs_exists() {
             true => Path::new(REPO_ROOT).join("core/testscripts").join(name).exists(),
             false => tests.contains(&format!("fn {name}(")),
         };
-        assert!(exists, "docs/from-indico.md names {name}, which does not exist");
+        assert!(exists, "docs/reference/from-indico.md names {name}, which does not exist");
     }
     assert!(named > 40, "{named} tests named");
 }
@@ -162,13 +157,13 @@ fn code_spans<'a>(row: &'a Row, head: &str) -> Vec<&'a str> {
 
 /// Returns every verb that does something, from the page that is made from the program itself.
 pub(crate) fn documented_verbs() -> Vec<String> {
-    let rows = read_table_rows("commands.md");
+    let rows = read_table_rows("reference/commands.md");
     rows.iter().flat_map(|row| code_spans(row, "verb")).map(str::to_owned).collect()
 }
 
 /// Returns every flag with which `enqueue` describes a task: `--at`.
 pub(crate) fn flags_of_enqueue() -> Vec<String> {
-    let rows = read_table_rows("tasks.md");
+    let rows = read_table_rows("reference/tasks.md");
     let flags = rows.iter().flat_map(|row| code_spans(row, "flag"));
     let first = |flag: &str| flag.split_whitespace().next().unwrap_or_default().to_owned();
     flags.map(first).collect()

@@ -1,4 +1,4 @@
-"""Where a client finds its token. docs/security.md has the order; schedcli follows the same."""
+"""Where a client finds its token. docs/reference/security.md has the order; schedcli follows the same."""
 
 from __future__ import annotations
 

@@ -24,7 +24,7 @@ Instant = datetime | str
 class Task:
     """A task document, as an object. ``id`` is set by :meth:`Client.enqueue <sched_client.Client.enqueue>`.
 
-    ``action`` and ``policy`` are those of a task document (docs/tasks.md): ``{"queue": "images", "payload": {...}}``,
+    ``action`` and ``policy`` are those of a task document (docs/reference/tasks.md): ``{"queue": "images", "payload": {...}}``,
     ``{"tries": 3}``. ``name`` is unique in the namespace.
     """
 

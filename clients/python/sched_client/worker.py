@@ -1,4 +1,4 @@
-"""A worker's session with the cluster: the loop of ``POST /v1/poll`` in docs/http-workers.md, periodic jobs, and the shutdown."""
+"""A worker's session with the cluster: the loop of ``POST /v1/poll`` in docs/reference/http-workers.md, periodic jobs, and the shutdown."""
 
 import asyncio
 import hashlib

@@ -56,7 +56,7 @@ def test_the_jobs_of_the_readme_run(client: Client, tmp_path: Path, monkeypatch:
         run(sys.executable, "-c", "\n".join(["from jobs import *", *uses]), cwd=tmp_path)
 
 
-@pytest.mark.parametrize(("page", "result"), [("README.md", "5"), ("docs/python.md", "Welcomed ann@example.org")])
+@pytest.mark.parametrize(("page", "result"), [("README.md", "5"), ("docs/tutorials/python.md", "Welcomed ann@example.org")])
 def test_the_tutorial_runs(client: Client, tmp_path: Path, page: str, result: str) -> None:
     (tmp_path / "jobs.py").write_text(blocks("python", REPOSITORY / page)[0])
     (commands,) = (block for block in blocks("sh", REPOSITORY / page) if "jobs:app &" in block)
@@ -64,7 +64,7 @@ def test_the_tutorial_runs(client: Client, tmp_path: Path, page: str, result: st
     assert result in run("bash", "-ec", f"trap 'kill $!; wait' EXIT\n{commands}", cwd=tmp_path).splitlines()
 
 
-@pytest.mark.parametrize(("page", "name"), [("docs/python.md", "shop"), ("docs/typescript.md", "signup")])
+@pytest.mark.parametrize(("page", "name"), [("docs/tutorials/python.md", "shop"), ("docs/tutorials/typescript.md", "signup")])
 def test_the_token_of_the_tutorial_allows_only_jobs(client: Client, page: str, name: str, monkeypatch: pytest.MonkeyPatch) -> None:
     (commands,) = (block for block in blocks("sh", REPOSITORY / page) if "token create" in block)
     with testing.node(), monkeypatch.context() as patch:
@@ -91,5 +91,5 @@ def test_mypy_accepts_the_package_and_finds_wrong_calls() -> None:
 @pytest.mark.parametrize("name", ["django", "fastapi"])
 def test_the_code_in_the_book_is_that_of_the_examples(name: str) -> None:
     code = "".join(file.read_text() for file in (REPOSITORY / "examples" / name).rglob("*.py"))
-    shown = blocks("python", REPOSITORY / f"docs/{name}.md")
+    shown = blocks("python", REPOSITORY / f"docs/guides/{name}.md")
     assert shown and [block for block in shown if block not in code] == []

@@ -49,7 +49,7 @@ test("the packed package", async (t) => {
   await t.test("has types that accept the README and the book, whose example runs", async () => {
     for (const name of ["zod", "@types"]) symlinkSync(join(PACKAGE, "node_modules", name), join(folder, "node_modules", name));
     writeFileSync(join(folder, "readme.mts"), readme("ts").join(""));
-    writeFileSync(join(folder, "book.mts"), readBlocks("docs/typescript.md", "ts").join(""));
+    writeFileSync(join(folder, "book.mts"), readBlocks("docs/tutorials/typescript.md", "ts").join(""));
     writeFileSync(join(folder, "required.cts"), 'import sched = require("sched-client"); new sched.App("shop");');
     await run(`"${PACKAGE}/node_modules/.bin/tsc" --strict --module node16 --lib es2023 readme.mts book.mts required.cts >&2`);
     const node = await startNode();
@@ -59,8 +59,8 @@ test("the packed package", async (t) => {
   });
 
   await t.test("runs the tutorial", async () => {
-    for (const code of readBlocks("docs/typescript.md", "js")) writeFileSync(join(folder, code.match(/\w+\.mjs/)[0]), code);
-    const commands = readBlocks("docs/typescript.md", "sh")[1];
+    for (const code of readBlocks("docs/tutorials/typescript.md", "js")) writeFileSync(join(folder, code.match(/\w+\.mjs/)[0]), code);
+    const commands = readBlocks("docs/tutorials/typescript.md", "sh")[1];
     assert.match(await run(`trap 'kill $!; wait' EXIT\n${commands}`), /^Welcomed ann@example.org$/m);
   });
 });

@@ -60,7 +60,7 @@ fn each_call_of_the_proto_files_has_a_permission() {
 /// The documentation has the same table: a role, its calls, and those that also need access to all namespaces.
 #[test]
 fn the_documentation_names_the_calls_of_each_role() {
-    let text = read(&repository().join("docs/security.md"));
+    let text = read(&repository().join("docs/reference/security.md"));
     let rows = text.lines().filter_map(|line| {
         let cells: Vec<&str> = line.split('|').map(str::trim).collect();
         let role: Role = cells.get(1)?.trim_matches('`').parse().ok()?;

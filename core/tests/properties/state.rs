@@ -44,7 +44,7 @@ pub(crate) enum Kind {
 pub(crate) struct Task {
     pub(crate) namespace: String,
     pub(crate) name: Option<String>,
-    /// As in docs/semantics.md.
+    /// As in docs/reference/semantics.md.
     pub(crate) state: &'static str,
     pub(crate) kind: Kind,
     pub(crate) generation: u64,

@@ -313,7 +313,7 @@ fn settings_doc_page_lists_every_setting() {
     );
     assert!(!listed.contains("/tmp/d"), "the data folder has no default");
 
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/settings.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/settings.md");
     let page = std::fs::read_to_string(&path).unwrap();
     let (text, found) = page.split_once(MARK).unwrap();
     if std::env::var_os("UPDATE_GOLDEN").is_some() {

@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Runs the misbehaving jobs of the conformance suite among healthy ones, on `sched`, Celery and BullMQ. Prints the table of docs/comparison.md.
+"""Runs the misbehaving jobs of the conformance suite among healthy ones, on `sched`, Celery and BullMQ. Prints the table of docs/explanation/comparison.md.
 
 `neighbours.py [KIND…]` needs `scripts/setup.sh client peers` and the release programs. With BENCH_SYSTEM, it is the application in Python.
 """

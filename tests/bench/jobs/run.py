@@ -1,5 +1,5 @@
 #!/usr/bin/env python3
-"""Measures the loads of docs/benchmarks.md in turns on this build, an earlier one and the peers, and prints the medians."""
+"""Measures the loads of docs/explanation/benchmarks.md in turns on this build, an earlier one and the peers, and prints the medians."""
 
 import argparse
 import json

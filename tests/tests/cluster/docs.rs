@@ -37,24 +37,24 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md", 0;
-    access: "docs/access.md", 1;
-    alerts: "docs/alerts.md", 1;
-    calendars: "docs/calendars.md", 1;
-    containers: "docs/containers.md", 1;
-    http: "docs/http.md", 1;
-    managing: "docs/managing.md", 1;
-    moving_in: "docs/moving-in.md", 1;
-    needs: "docs/needs.md", 1;
-    observability: "docs/observability.md", 1;
-    operations: "docs/operations.md", 3;
-    proxies: "docs/proxies.md", 1;
-    queues: "docs/queues.md", 1;
-    remote_workers: "docs/remote-workers.md", 1;
-    runbook: "docs/runbook.md", 3;
-    security: "docs/security.md", 1;
-    start: "docs/start.md", 0;
-    tasks: "docs/tasks.md", 1;
-    workers: "docs/workers.md", 1;
+    access: "docs/guides/access.md", 1;
+    alerts: "docs/reference/alerts.md", 1;
+    calendars: "docs/guides/calendars.md", 1;
+    containers: "docs/guides/containers.md", 1;
+    http: "docs/reference/http.md", 1;
+    managing: "docs/guides/managing.md", 1;
+    moving_in: "docs/guides/moving-in.md", 1;
+    needs: "docs/guides/needs.md", 1;
+    observability: "docs/guides/observability.md", 1;
+    operations: "docs/guides/operations.md", 3;
+    proxies: "docs/guides/proxies.md", 1;
+    queues: "docs/guides/queues.md", 1;
+    remote_workers: "docs/reference/remote-workers.md", 1;
+    runbook: "docs/guides/runbook.md", 3;
+    security: "docs/reference/security.md", 1;
+    start: "docs/tutorials/start.md", 0;
+    tasks: "docs/reference/tasks.md", 1;
+    workers: "docs/guides/workers.md", 1;
 }
 
 /// A holiday that comes every year.
@@ -253,14 +253,14 @@ fn documented_output_is_compared_ignoring_numbers() {
 
 #[test]
 fn each_page_with_commands_has_a_test() {
-    let folder = binaries::repository().join("docs");
-    let names = std::fs::read_dir(&folder).expect("a folder").map(|entry| {
-        let name = entry.expect("an entry").file_name();
-        format!("docs/{}", name.to_string_lossy())
-    });
-    let pages = names
+    // `tidy.rs` checks that the table of contents lists every page.
+    let summary = read("docs/SUMMARY.md").expect("a table of contents");
+    let pages = summary
+        .lines()
+        .filter_map(|line| line.split_once("](")?.1.strip_suffix(')'))
+        .map(|link| format!("docs/{link}"))
         // `tests/kubernetes/chart.sh` follows that page.
-        .filter(|name| name.ends_with(".md") && name != "docs/kubernetes.md")
+        .filter(|name| name != "docs/guides/kubernetes.md")
         .chain(["README.md".to_owned()]);
     let with_commands: BTreeSet<String> =
         pages.filter(|page| !blocks(&read(page).expect("a page")).is_empty()).collect();
@@ -272,7 +272,7 @@ fn each_page_with_commands_has_a_test() {
 #[test]
 fn three_machines_form_a_cluster_with_the_documented_settings() {
     scenario(Plan::empty(), SCENARIO_TIMEOUT, async |cluster| {
-        let page = read("docs/install.md")?;
+        let page = read("docs/guides/install.md")?;
         let (_, settings) = page.split_once("```ini\n").context("the page has settings")?;
         let (settings, _) = settings.split_once("```").context("the block ends")?;
         let hosts = [ports::random_loopback_host(), ports::random_loopback_host(), ports::random_loopback_host()];

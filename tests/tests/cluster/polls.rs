@@ -270,6 +270,6 @@ fn periodic_jobs_change_once_all_workers_have_the_same_version() {
 fn book_prints_the_tested_shell_worker() -> Result<()> {
     let read = |path: &str| std::fs::read_to_string(binaries::repository().join(path));
     let script = read("examples/worker.sh")?;
-    ensure!(script.lines().count() <= 30 && read("docs/http-workers.md")?.contains(&script));
+    ensure!(script.lines().count() <= 30 && read("docs/reference/http-workers.md")?.contains(&script));
     Ok(())
 }

@@ -50,7 +50,7 @@ async fn prometheus_accepts_the_rules_and_they_raise_the_right_alarms() -> Resul
 
 #[test]
 fn each_alert_has_a_test_and_a_section_in_the_runbook() -> Result<()> {
-    let runbook = read("docs/runbook.md")?;
+    let runbook = read("docs/guides/runbook.md")?;
     let headings = runbook.lines().filter_map(|line| line.strip_prefix("## "));
     // The other sections are incidents without an alert.
     let sections: BTreeSet<_> = headings.filter(|heading| heading.starts_with("Sched")).collect();
@@ -62,7 +62,7 @@ fn each_alert_has_a_test_and_a_section_in_the_runbook() -> Result<()> {
             continue;
         };
         let link = text_at(rule, "/annotations/runbook")?;
-        assert_eq!(link, format!("docs/runbook.md#{}", alert.to_lowercase()));
+        assert_eq!(link, format!("docs/guides/runbook.md#{}", alert.to_lowercase()));
         assert!(tests.contains(&format!("alertname: {alert}\n")), "{alert} has no test in rules-test.yaml");
         alerts.insert(alert);
     }

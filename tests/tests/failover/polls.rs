@@ -1,4 +1,4 @@
-//! Workers that know only the four rules of `docs/http-workers.md` poll through a proxy that drops, repeats and delays, while leaders are
+//! Workers that know only the four rules of `docs/reference/http-workers.md` poll through a proxy that drops, repeats and delays, while leaders are
 //! killed. The checker judges the history.
 
 use anyhow::{Result, ensure};

@@ -82,7 +82,7 @@ async fn create_worker_namespace(cluster: &mut Cluster) -> Result<Child> {
     Ok(keeper)
 }
 
-/// Starts HAProxy with the configuration of docs/operations.md. The leader is its last server.
+/// Starts HAProxy with the configuration of docs/guides/operations.md. The leader is its last server.
 async fn haproxy(cluster: &mut Cluster, balance: &str) -> Result<Child> {
     let leader = cluster.leader().await?;
     let mut config = format!(

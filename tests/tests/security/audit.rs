@@ -21,7 +21,7 @@ pub(super) async fn lines(cluster: &Cluster, part: v1::AuditPart) -> Result<Vec<
     }
 }
 
-/// Returns the hash of a line, as docs/security.md describes it for programs of others.
+/// Returns the hash of a line, as docs/reference/security.md describes it for programs of others.
 fn hash(line: &v1::AuditLine) -> Vec<u8> {
     let outcome = match line.refused {
         0 => "done".to_owned(),

@@ -1,4 +1,4 @@
-//! Attacks on real clusters. docs/security.md says what each must achieve: nothing.
+//! Attacks on real clusters. docs/reference/security.md says what each must achieve: nothing.
 //!
 //! Attackers here have what the threat model gives them: the network, a browser, a token without rights, a worker or a task. The tests give
 //! them an admin's rights wherever something else must stop them.

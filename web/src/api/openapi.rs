@@ -39,7 +39,7 @@ fn build_document() -> Value {
         "info": {
             "title": "sched",
             "version": "1",
-            "description": "The calls of the gRPC API as JSON. docs/http.md has examples.",
+            "description": "The calls of the gRPC API as JSON. docs/reference/http.md has examples.",
             "license": { "name": "Apache-2.0", "identifier": "Apache-2.0" },
         },
         // Relative to this document, so that it holds behind any path prefix.

@@ -1,4 +1,4 @@
-//! The route of workers. `docs/http-workers.md` has its rules.
+//! The route of workers. `docs/reference/http-workers.md` has its rules.
 
 use super::answer::encoded_json_response;
 use super::raw_json;

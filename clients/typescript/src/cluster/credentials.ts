@@ -1,4 +1,4 @@
-// Where a client finds its nodes and its token. docs/security.md has the order; schedcli follows the same.
+// Where a client finds its nodes and its token. docs/reference/security.md has the order; schedcli follows the same.
 
 import { createHash, createPrivateKey, hkdfSync } from "node:crypto";
 import { closeSync, constants, fstatSync, openSync, readFileSync, type Stats } from "node:fs";

@@ -1,4 +1,4 @@
-// The thread of a worker that follows the four rules of docs/http-workers.md. threads.ts describes the whole.
+// The thread of a worker that follows the four rules of docs/reference/http-workers.md. threads.ts describes the whole.
 
 import { randomBytes } from "node:crypto";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";

@@ -1,4 +1,4 @@
-//! The body of a message in each [`Format`]. docs/alerts.md has the sources of the limits.
+//! The body of a message in each [`Format`]. docs/reference/alerts.md has the sources of the limits.
 
 use super::endpoint::Endpoint;
 use super::message::{Item, Message, Text, defuse, hash_to_id};

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
-/// Measures calls, failovers and pages; see docs/benchmarks.md.
+/// Measures calls, failovers and pages; see docs/explanation/benchmarks.md.
 ///
 /// Examples: bench; bench --parts enqueue,cycle --seconds 5; bench --against ../before/target/release
 #[derive(Parser)]

@@ -1,4 +1,4 @@
-//! A simulated worker that polls and prefetches, by the four rules of `docs/http-workers.md`.
+//! A simulated worker that polls and prefetches, by the four rules of `docs/reference/http-workers.md`.
 
 use crate::client::ClientHistory;
 use crate::jobs::{POISON, QUEUE};
