@@ -5,7 +5,7 @@ import { checkInteger, checkOptions } from "./options.js";
 import type { Schema } from "./values.js";
 import { Worker, type WorkerOptions } from "./worker/worker.js";
 
-/** Half the lifetime of an idempotency key. */
+/** The longest deadline is half the lifetime of an idempotency key, so that the key is still valid at the last retry. */
 const DEADLINE_MS_MAX = 300_000;
 
 export interface AppOptions {
@@ -15,7 +15,7 @@ export interface AppOptions {
   token?: string;
   /** Namespace of the tasks. By default `SCHED_NAMESPACE`. A worker serves all namespaces of its token. */
   namespace?: string;
-  /** Time for which a call is repeated while no node answers; 10 s by default. After that, calls fail at once until one answers. */
+  /** How long a call is retried while no node responds; 10 s by default. After that, calls fail at once until a node responds. */
   deadline?: Duration;
 }
 

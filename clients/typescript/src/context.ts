@@ -6,9 +6,9 @@ export interface Context {
   readonly signal: AbortSignal;
   /** The run, such as `42:1`. It is the same in all attempts, so it can be an idempotency key for other systems. */
   readonly run: string;
-  /** From 1. A failure uses a try. */
+  /** Number of this try, from 1. It grows only when the job fails. */
   readonly tryNumber: number;
-  /** From 1. A snooze or a lost worker also uses an attempt. */
+  /** Number of this attempt, from 1. Unlike `tryNumber`, it also grows after a snooze or a lost worker. */
   readonly attemptNumber: number;
   /** When the run was to start. */
   readonly scheduledAt: Date;
@@ -20,7 +20,7 @@ export interface Context {
 
 /** @internal */
 export class AttemptContext implements Context {
-  // Made on demand: it costs more than the rest of an empty job.
+  // The controller is created on demand, because that takes longer than all the rest of an empty job.
   #controller: AbortController | undefined;
   hasReadSignal = false;
 

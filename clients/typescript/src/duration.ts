@@ -1,10 +1,10 @@
-/** Milliseconds, or a text such as `"500ms"`, `"30s"` or `"1h30m"`. */
+/** Milliseconds, or a string such as `"500ms"`, `"30s"` or `"1h30m"`. */
 export type Duration = number | string;
 
 const UNIT_MS = { ms: 1, s: 1000, m: 60_000, h: 3_600_000, d: 86_400_000, w: 604_800_000 };
 const PART = /(\d+(?:\.\d+)?)(ms|[smhdw])/g;
 
-/** Reads a duration that the library itself needs. `name` is for the error. */
+/** Converts a duration to milliseconds. `name` identifies the option in the error message. */
 export function toMilliseconds(name: string, duration: Duration): number {
   let ms = typeof duration === "number" ? duration : NaN;
   if (typeof duration === "string" && duration !== "" && duration.replace(PART, "") === "") {

@@ -22,7 +22,7 @@ export class Snooze extends SchedError {
   }
 }
 
-/** The reason of a handler's `signal`. */
+/** The value of `signal.reason` when the worker stops a handler. */
 export class Stopped extends SchedError {}
 
 /** An argument or result does not fit its schema, or JSON cannot carry it. The message names it. */
@@ -43,13 +43,13 @@ export class ResultTimeout extends SchedError {}
 /** The token is missing or cannot be read. */
 export class CredentialsError extends SchedError {}
 
-/** The server does not belong to the token's cluster, and has not got the token. */
+/** The server does not belong to the token's cluster, so the token was not sent to it. */
 export class Untrusted extends SchedError {}
 
-/** No node has answered in time. A change may have happened all the same. */
+/** No node has responded in time. A change may have happened all the same. */
 export class Unreachable extends SchedError {}
 
-/** The cluster has refused a call. */
+/** The cluster has rejected a call. */
 export class Refused extends SchedError {
   constructor(readonly problem: Problem) {
     super(problem.detail);

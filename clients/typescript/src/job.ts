@@ -6,9 +6,9 @@ import type { Handle } from "./handle.js";
 import { checkInteger, checkOptions } from "./options.js";
 import { decode, encode, type Schema } from "./values.js";
 
-/** The node's limit. A much larger result would not fit into a request, so the node could not refuse it. */
+/** The node's limit for a result. It is also checked here, because a much larger result would not even fit into a request. */
 const RESULT_BYTES_MAX = 16 * 1024;
-/** The only key of a result that stands for one that could not be stored. Its value is the reason. */
+/** A result that cannot be stored is replaced by the placeholder `{ "$unstored": REASON }`. */
 const UNSTORED = "$unstored";
 const NOT_STORED = "the job has finished, but its result is not stored";
 
@@ -34,9 +34,9 @@ export interface JobOptions {
   lease?: Duration;
   /** From -100 to 100; higher ones start first. */
   priority?: number;
-  /** Most starts in any window, over all workers: `"10/s"`, `"5/10s"`. */
+  /** Rate limit for starts, across all workers: `"10/s"`, `"5/10s"`. */
   rate?: string;
-  /** Most runs at once, over all workers. */
+  /** Maximum number of runs at once, across all workers. */
   concurrency?: number;
   /** Makes the job periodic. It then gets no argument. */
   cron?: string;
@@ -55,7 +55,7 @@ export interface EnqueueOptions {
   at?: Date;
   /** From -100 to 100; higher ones start first. */
   priority?: number;
-  /** At most one call of this job with this key waits. */
+  /** Key for deduplication: of this job's calls with the same key, at most one waits at a time. */
   key?: string;
   /** What happens to the waiting call with the same key: it stays (the default), or gets the new argument and time. */
   ifExists?: "keep" | "replace";
@@ -77,7 +77,7 @@ export type AnyJob = Job<never, unknown>;
 
 /** Receiver of an application's calls: the cluster, or a test. */
 export interface Backend {
-  /** Enqueues one call for each argument, which is JSON. */
+  /** Enqueues the job once for each element of `calls`, which holds the argument of that call as JSON. */
   enqueue(job: AnyJob, calls: (string | undefined)[], options: EnqueueOptions): Promise<Handle<unknown>[]>;
   handle(job: AnyJob, id: number): Handle<unknown>;
 }
@@ -117,7 +117,7 @@ export class Job<Args, Result> {
   async enqueue(args: Args, options: EnqueueOptions = {}): Promise<Handle<Result>> {
     checkOptions(this.name, options, ["delay", "at", "priority", "key", "ifExists"]);
     if (options.ifExists && options.key === undefined) throw new TypeError(`${this.name}: ifExists needs a key`);
-    // As text, `null` and all objects would be one key, and unrelated calls would be dropped.
+    // Different objects convert to the same string, so unrelated calls would be dropped as duplicates. The same goes for `null`.
     if (typeof options.key === "object") throw new TypeError(`${this.name}: key: expected a text`);
     const [handle] = await this.#app.backend.enqueue(this, [await this.encodeArgs(args)], options);
     return handle as Handle<Result>;
@@ -160,7 +160,7 @@ export class Job<Args, Result> {
       if (bytes > RESULT_BYTES_MAX) throw new InvalidValue(`${name}: result: has ${bytes} bytes; expected at most ${RESULT_BYTES_MAX}`);
       return json;
     } catch (error) {
-      // The work is done, so a failure would only make someone repeat it.
+      // The job still counts as finished: its work is done, and a failure would cause that work to be repeated.
       const reason = (error instanceof Error ? error.message : String(error)).slice(0, 1000).toWellFormed();
       console.error(`sched: ${NOT_STORED}:`, reason);
       return JSON.stringify({ [UNSTORED]: reason });
@@ -173,7 +173,7 @@ export class Job<Args, Result> {
     const name = `${this.#app.name}.${this.name}`;
     const group = concurrency === undefined ? rate && name : `${name}:${concurrency}`;
     return {
-      // The name of a task has no comma, and does not end like that of a run.
+      // A task's name may not contain a comma or end in `:NUMBER`, so the key is escaped and put in brackets.
       name: key === undefined ? undefined : `${this.#app.name}:${this.name}[${String(key).replace(/[%,]/g, encodeURIComponent)}]`,
       labels: { job: this.name },
       schedule: at || delay ? { at: at?.toISOString(), in: toText(delay && notNegative(delay)) } : undefined,
@@ -200,7 +200,7 @@ export class Job<Args, Result> {
   }
 }
 
-/** Another try would meet the same wrong value. A schema that throws something else, for example in a lookup, gets one. */
+/** Turns `InvalidValue` into `GiveUp`, because a retry would get the same argument. Other errors of a schema are retried. */
 function giveUp(error: unknown): never {
   throw error instanceof InvalidValue ? new GiveUp(error.message) : error;
 }

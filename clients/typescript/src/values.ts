@@ -1,10 +1,10 @@
 // Arguments and results travel as JSON. The sender checks a value and sends it as it was given; the receiver gets the output of the schema.
-// So a transform never sees its own output. What JSON would change silently is refused.
+// So a transform never sees its own output. What JSON would change silently is rejected.
 
 import { types } from "node:util";
 import { InvalidValue } from "./errors.js";
 
-/** The node reads 128 levels, including those of the request. */
+/** Maximum nesting of a value. The node parses 128 levels, and the request around the value uses some of them. */
 const DEPTH_MAX = 100;
 
 /** A validator that follows [Standard Schema](https://standardschema.dev), for example of Zod or Valibot. */
@@ -71,7 +71,7 @@ function checkJson(value: unknown, path: PropertyKey[], dates: Map<number, strin
   }
 }
 
-/** Also knows the objects of other contexts, in which some test runners execute code. */
+/** Whether a value is a plain object, even one from another `vm` context, as some test runners create. */
 function isPlainObject(value: unknown): value is Record<string, unknown> {
   return typeof value === "object" && value !== null && Object.getPrototypeOf(Object.getPrototypeOf(value) ?? value) === null;
 }

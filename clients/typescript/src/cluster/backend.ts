@@ -5,10 +5,10 @@ import type { AnyJob, Backend, EnqueueOptions } from "../job.js";
 import { ClusterHandle } from "./handle.js";
 import { isTemporary, Transport, type TransportOptions } from "./transport.js";
 
-/** Both stay below the limits of a request: 1,000 tasks and 4 MiB. */
+/** Size of a batch. It stays below the node's limits for a request: 1,000 tasks and 4 MiB. */
 const BATCH_TASKS_MAX = 500;
 const BATCH_BYTES_MAX = 1024 * 1024;
-/** An early repeat of a batch would only add to the load of a slow cluster. */
+/** Timeout for the first try of a batch. It is long, because an early retry would only add to the load of a slow cluster. */
 const BATCH_TRY_MS = 8000;
 
 export class ClusterBackend implements Backend {
@@ -24,7 +24,7 @@ export class ClusterBackend implements Backend {
     return this.#options;
   }
 
-  /** Made at its first use, so that a module can define jobs before the environment is loaded. */
+  /** The transport is created at its first use, so that a module can define jobs before the environment is loaded. */
   get transport(): Transport {
     return (this.#transport ??= new Transport(this.#options));
   }
@@ -44,7 +44,7 @@ export class ClusterBackend implements Backend {
   async #submitBatches(job: AnyJob, documents: string[]): Promise<Handle<unknown>[]> {
     const handles = new Array<Handle<unknown>>(documents.length);
     let offset = 0;
-    // A temporary refusal repeats the whole batch. Its accepted tasks then get their first answers again.
+    // After a temporary rejection the whole batch is sent again. The idempotency key keeps accepted tasks from being created twice.
     const check = ({ results }: BatchAnswer) => {
       const problems: Problem[] = [];
       for (const [index, result] of results.entries()) {

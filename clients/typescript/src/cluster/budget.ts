@@ -2,9 +2,9 @@ import { now } from "../duration.js";
 
 /** Size of the bucket. */
 const TOKENS_MAX = 32;
-/** Refill by time: enough for a single call at its longest pause. */
+/** Tokens added each second: enough for a single call to keep retrying at its longest pause. */
 const TOKENS_PER_SECOND = 4;
-/** Refill by an answer. It is above 1, so that the waiting calls return to a healthy cluster in waves that double. */
+/** Tokens added by each successful call. With more than 1, the waiting calls return to a healthy cluster in waves that double. */
 const TOKENS_PER_ANSWER = 2;
 
 /** The retry budget that all calls of a client share, as a token bucket. A token pays for one more round of all nodes. */

@@ -12,11 +12,11 @@ import { FILE_BYTES_MAX, fingerprintOf, parseCertificates, type Token } from "./
 
 /** The name in the certificate of every node, whatever its address is. */
 const CLUSTER_NAME = "sched.internal";
-/** Above 2,000 attempts with the largest payloads and inputs. */
+/** Maximum size of a response. It is enough for 2,000 attempts with the largest payloads and inputs. */
 const ANSWER_BYTES_MAX = 400 * 1024 * 1024;
-/** A handshake costs a node as much as many calls, and a burst of calls is served sooner by the sockets that become free. */
+/** Maximum number of TLS handshakes at once. They are expensive for a node, so a burst of calls is served sooner by reusing sockets. */
 const HANDSHAKES_MAX = 4;
-/** A timer that is this late shows that the process has stood still. The answer may have arrived meanwhile. */
+/** A timer that is this late shows that the process has stood still. The response may have arrived meanwhile. */
 const STALL_MS = 250;
 /** OpenSSL's mark "trusted for servers". Without it, a chain must end at a self-signed certificate. */
 const TRUSTED_FOR_SERVERS = Buffer.from("300c300a06082b06010505070301", "hex");
@@ -55,7 +55,7 @@ export class Connection {
   async #createAgent(address: string, timeoutMs: number): Promise<Agent> {
     const unverified = { ...this.#options, path: "/trust", agent: new Agent({ rejectUnauthorized: false }) };
     const { text } = await exchange(request(unverified), undefined, timeoutMs, FILE_BYTES_MAX);
-    // After a change of the cluster key a node sends several.
+    // After a change of the cluster key, a node sends several certificates.
     const certificate = parseCertificates(text).find((certificate) => fingerprintOf(certificate) === this.#token.cluster);
     if (!certificate) {
       throw new Untrusted(
@@ -69,7 +69,7 @@ export class Connection {
     return agent.on("free", () => this.#admit(agent));
   }
 
-  /** Starts the waiting requests for which there is a socket, or a handshake. */
+  /** Starts waiting requests while a socket is free or another handshake is allowed. */
   #admit(agent: Agent): void {
     for (const start of this.#waiting) {
       if (this.#handshakes >= HANDSHAKES_MAX && Object.keys(agent.freeSockets).length === 0) return;
@@ -94,14 +94,14 @@ export class Connection {
     return this.#token.text === token.text;
   }
 
-  /** Gives up after `timeoutMs` on a socket, or at the time `until`. */
+  /** Sends a request. It fails `timeoutMs` after it has got a socket, or at the time `until`. */
   async send({ method, path, body, idempotencyKey }: Request, timeoutMs: number, until: number): Promise<Answer> {
     const headers: Record<string, string> = { authorization: `Bearer ${this.#token.text}` };
     if (body !== undefined) headers["content-type"] = "application/json";
     if (idempotencyKey) headers["idempotency-key"] = idempotencyKey;
     const agent = await this.#agent;
-    // The wait ends with the answers or the first failure of the calls before it. It is no part of the timeout: a call that started with the
-    // rest of its time would be late too, and cost its socket.
+    // The request waits for a socket until earlier calls complete or one of them fails. This wait does not count towards `timeoutMs`:
+    // with only the rest of its time, the request would probably time out, and that destroys its socket.
     return new Promise((resolve, reject) => {
       this.#waiting.add(() => {
         if (this.#isClosed) return reject(new Error("another call to it has just failed"));
@@ -114,7 +114,7 @@ export class Connection {
     });
   }
 
-  /** Closes the idle sockets now, and the others after their answers. */
+  /** Closes the idle sockets now, and the others after their responses. */
   async close(): Promise<void> {
     this.#isClosed = true;
     const agent = await this.#agent.catch(() => undefined);

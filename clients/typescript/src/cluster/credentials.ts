@@ -5,7 +5,7 @@ import { closeSync, constants, fstatSync, openSync, readFileSync, type Stats } f
 import { isAbsolute, join } from "node:path";
 import { CredentialsError } from "../errors.js";
 
-/** Far more than a key, a chain of certificates or a hundred contexts need. */
+/** Maximum size of a credentials file: far more than a key, a chain of certificates or a hundred contexts need. */
 export const FILE_BYTES_MAX = 256 * 1024;
 const PORT_DEFAULT = 7400;
 
@@ -68,7 +68,7 @@ export function readAdminToken(path: string): Token | undefined {
   if (text === undefined) return undefined;
   try {
     const scalar = Buffer.from(createPrivateKey(text).export({ format: "jwk" }).d!, "base64url");
-    // The label follows its length, in eight bytes.
+    // The label is prefixed with its length, as an integer of eight bytes.
     const secret = hkdfSync("sha256", scalar, "sched cluster key 1", "\0\0\0\0\0\0\0\x0badmin token", 32);
     const cluster = fingerprintOf(parseCertificates(text)[0]!);
     return { cluster, text: `sched_${cluster}_0_${base32(new Uint8Array(secret))}` };
@@ -77,7 +77,7 @@ export function readAdminToken(path: string): Token | undefined {
   }
 }
 
-/** Returns the certificates of a text in PEM, in DER. */
+/** Parses a PEM string, and returns its certificates in DER. */
 export function parseCertificates(text: string): Buffer[] {
   return [...text.matchAll(/-----BEGIN CERTIFICATE-----([^-]*)-----END/g)].map((block) => Buffer.from(block[1]!, "base64"));
 }
@@ -103,7 +103,7 @@ function readContext(): { endpoints: string[]; token: Token } | undefined {
   return { endpoints: values.get(`${current}.endpoints`) ?? [], token: parseToken(path, token) };
 }
 
-/** Reads the part of TOML that `schedcli login` writes, and comments. Returns the texts of each `KEY` or `CONTEXT.KEY`. */
+/** Reads the part of TOML that `schedcli login` writes, and comments. Returns the strings of each `KEY` or `CONTEXT.KEY`. */
 function parseContexts(path: string, file: string): Map<string, string[]> {
   const text = String.raw`"[^"\\\n]*"|'[^'\n]*'`;
   const statement = String.raw`\s+|#.*|\[contexts(?:\.([\w-]+|${text}))?\]|(\w+) *= *(${text}|\[(?:${text}|[\s,])*\])`;
@@ -143,7 +143,7 @@ function readFile(path: string, { isPrivate } = { isPrivate: true }): string | u
   }
 }
 
-/** A file of root may be readable by a group, as in mounted secrets. */
+/** Throws if other users have access to a file. A file owned by root may be readable by its group, as mounted secrets are. */
 function checkPrivate({ uid, mode }: Stats, user: number): void {
   if (user !== 0 && uid !== 0 && uid !== user) throw new Error(`belongs to user ${uid}, but this process runs as user ${user}`);
   if (mode & (uid === 0 ? 0o037 : 0o077)) throw new Error("other users have access to it; run `chmod 600` on it");

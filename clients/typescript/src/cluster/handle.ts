@@ -7,13 +7,13 @@ import type { AnyJob } from "../job.js";
 import { checkOptions } from "../options.js";
 import type { Transport } from "./transport.js";
 
-/** Longest wait of one request. After it, a silent node is noticed, and other waiting calls get their turn. */
+/** Longest wait of one request. The limit lets the client notice a silent node, and gives other waiting calls their turn. */
 const WAIT_MS_MAX = 5000;
-/** Time beyond the caller's limit for the last answer, so that a limit of 0 finds a job that has ended. */
+/** Extra time for the last response, so that even a timeout of 0 returns the result of a job that has ended. */
 const LAST_ANSWER_MS = 2000;
-/** A wait continues through an outage, and looks this often whether that is over. */
+/** Poll interval while the cluster is unreachable. `result` keeps waiting through an outage. */
 const OUTAGE_PAUSE_MS = 500;
-/** A longer timer fires at once. */
+/** Longest delay that `setTimeout` accepts. With a longer one, it fires at once. */
 const TIMER_MS_MAX = 2 ** 31 - 1;
 
 /** @internal */
@@ -61,7 +61,7 @@ export class ClusterHandle implements Handle<unknown> {
     return undefined;
   }
 
-  /** Keeps an id from outside, such as one in a URL, from reading or cancelling other work. */
+  /** Reads a task or run. Rejects a task of another job, so that an id from a user cannot read or cancel unrelated work. */
   async #read<Subject extends RunDetails | TaskDetails>(path: string, waitMs?: number): Promise<Subject> {
     const subject = await this.#transport.call<Subject>({ method: "GET", path }, { waitMs });
     const { document } = subject as { document?: { action?: { payload?: { job?: unknown } } } };
@@ -71,7 +71,7 @@ export class ClusterHandle implements Handle<unknown> {
 
   async cancel(): Promise<void> {
     const path = `/tasks/${this.id}`;
-    // A dequeue would also make a finished task TERMINATED.
+    // Leave an ended task alone: a dequeue would change its state to TERMINATED.
     if (hasEnded(await this.#read(path))) return;
     await this.#transport.call({ method: "DELETE", path: `${path}?kill=true` });
   }

@@ -17,9 +17,9 @@ import { Limiter } from "./limiter.js";
 const TRY_MS = 2000;
 /** Lifetime of an idempotency key. It also covers a clock that is minutes off. */
 const KEY_MS = 600_000;
-/** A leader that this client could not reach is called through the other nodes for so long. */
+/** After this client has failed to reach the leader, it sends its calls through the other nodes for this long. */
 const AVOID_MS = 30_000;
-/** Each call in progress needs a socket. */
+/** Maximum number of calls in progress, because each needs a socket. */
 const CALLS_MAX = 128;
 /** The breaker closes by itself this long after a failed probe, because a host may freeze the process between its requests. */
 const BREAKER_MS = 10_000;
@@ -37,11 +37,11 @@ export interface TransportOptions {
 }
 
 interface CallOptions<T> {
-  /** Time for which the node is asked to wait before it answers. */
+  /** Time for which the node is asked to wait before it responds. */
   waitMs?: number;
   /** Time for the first try at each node. */
   tryMs?: number;
-  /** Sees each answer, and may throw a refusal that it contains. */
+  /** Inspects each successful response, and throws if it contains a rejection, as that of a batch can. */
   check?: (answer: T) => void;
 }
 
@@ -90,7 +90,7 @@ export class Transport {
     return query ? `${path}?${query}` : path;
   }
 
-  /** Repeats a request until it is answered or refused for good, or until the deadline. */
+  /** Retries a request until it succeeds, is rejected permanently, or reaches the deadline. */
   call<T>(request: Request, options: CallOptions<T> = {}): Promise<T> {
     if ((this.#calledAt = now()) < this.#brokenUntil) {
       const nodes = this.#addresses.join(", ");
@@ -128,7 +128,7 @@ export class Transport {
     throw new Unreachable(`the cluster has not answered within ${this.#options.deadlineMs} ms${details}`);
   }
 
-  /** Pauses, and after a round of all nodes does so until the budget allows another. Returns false if too little time is left. */
+  /** Pauses before a retry. Once all nodes were tried, it also waits for the retry budget. Returns false if too little time is left. */
   async #waitForRetry(tries: number, pauseMsMin: number, until: number): Promise<boolean> {
     for (let pauses = tries; ; pauses++) {
       const pauseMs = Math.max(backOffMs(pauses), pauseMsMin);
@@ -138,7 +138,7 @@ export class Transport {
     }
   }
 
-  /** Opens the breaker, and asks one node after the other. Any good answer closes it. */
+  /** Opens the breaker, and asks one node after the other. Any good response closes it. */
   async #probeUntilAnswered(): Promise<void> {
     if (now() < this.#brokenUntil) return;
     do {
@@ -164,7 +164,7 @@ export class Transport {
       if (!isJson && answer.status >= 300) throw new Error(`unexpected answer with status ${answer.status}`);
       document = isJson ? JSON.parse(answer.text) : answer.text;
     } catch (error) {
-      // If the node has answered others meanwhile, only this socket is bad. New ones would cost more than the call.
+      // If the node has responded to other calls meanwhile, only this socket is bad. Keep the others, because handshakes are expensive.
       if ((this.#answeredAt.get(address) ?? 0) > sentAt) throw error;
       this.#avoidedUntil.set(address, now() + AVOID_MS);
       this.#disconnect(address, connection);

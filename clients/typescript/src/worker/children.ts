@@ -1,4 +1,4 @@
-// The programs that handlers start. They end with a stopped attempt or a dead worker, and a bad log does not harm them.
+// The programs that handlers start. They end with a stopped attempt or a dead worker, and a closed or stalled log does not harm them.
 //
 // Node.js cannot adopt orphans. So each program gets a mark in its environment, by which its descendants are found later.
 
@@ -21,7 +21,7 @@ type Unstarted = ChildProcess & { spawn(options: { envPairs?: string[]; stdio?: 
 class Supervisor {
   #process: ChildProcess | undefined;
   readonly #watched = new Map<string, number[]>();
-  /** Pipes, with the descriptors that they stand for. One log gets one pipe, which keeps the order of its lines. */
+  /** The pipes that replace stdout and stderr. If both go to the same log, they share a pipe, which keeps the order of lines. */
   readonly #relays = (fstatSync(1).ino === fstatSync(2).ino ? [[1, 2]] : [[1], [2]])
     .filter((logs) => !logs.some(isatty))
     .flatMap((logs) => {
@@ -83,10 +83,10 @@ class Supervisor {
   }
 }
 
-/** It starts with the first program, so that other workers do not pay for it. */
+/** The supervisor starts when a handler first starts a program, so workers that start none do not pay for it. */
 let supervisor: Supervisor | undefined;
 
-/** The pipes of Node.js are sockets, with which a script cannot open /dev/stderr. */
+/** Creates a real pipe. The pipes of Node.js are sockets, and a script cannot open /dev/stderr if that is a socket. */
 function openPipe(): { exit: number; entry: number } {
   const folder = mkdtempSync(join(tmpdir(), "sched-"));
   const path = join(folder, "log");
@@ -110,7 +110,7 @@ export class Children {
     this.#mark = markOf(attempt);
   }
 
-  /** Takes a child that is about to start. */
+  /** Tracks a child process that is about to start: marks its environment, and relays its output. */
   adopt(child: ChildProcess): void {
     const start = (child as Unstarted).spawn.bind(child);
     (child as Unstarted).spawn = (options) => {

@@ -9,8 +9,8 @@ let collect: (() => void) | undefined;
 let collectedAt = -Infinity;
 
 /**
- * Whether nothing refers to an object any more. For a pending promise, this proves that it never settles: whatever could settle it, such as a
- * timer or a socket, refers to it.
+ * Whether nothing refers to an object any more. For a pending promise, this proves that it never settles: whatever could settle it, such as
+ * a timer or a socket, refers to it.
  */
 export function isGarbage(reference: WeakRef<object>): boolean {
   if (!collect) setFlagsFromString("--expose-gc");

@@ -6,13 +6,13 @@ import type { Ending } from "./threads.js";
 export interface StopCause {
   outcome: "stopped" | "failed" | "crashed";
   reason: string;
-  /** Only contact was lost, so the work is still wanted. */
+  /** Whether the attempt stops only because the worker has lost contact. The cluster may still want its work. */
   isPrecaution?: boolean;
 }
 
 /** An attempt that the worker has accepted, and whose handler has not ended. */
 export class HeldAttempt {
-  /** When the session first saw that it has started. */
+  /** When the session first saw that the handler had started. */
   startedAt: number | undefined;
   progress: (Pick<RunningReport, "progress" | "message"> & { at: number }) | undefined;
   output: OutputTail | undefined;
@@ -25,7 +25,7 @@ export class HeldAttempt {
     readonly assignment: Assignment,
   ) {}
 
-  /** Keeps a time from counting towards its limits. */
+  /** Extends the attempt's time limit and progress timeout by `ms`. */
   excuse(ms: number): void {
     if (this.startedAt !== undefined) this.startedAt += ms;
     if (this.progress) this.progress.at += ms;

@@ -1,14 +1,14 @@
 import { write } from "node:fs";
 
-/** Output that waits for a slow log. More is dropped. */
+/** Maximum amount of output that is buffered for a slow log. Further output is dropped. */
 export const BACKLOG_BYTES_MAX = 8 * 1024 * 1024;
-/** Pause after a descriptor that does not block was full. */
+/** Pause before another write to a non-blocking descriptor that was full. */
 const RETRY_MS = 20;
 
 /** Writes to a descriptor in order, without waiting for it, and ignores errors. */
 export class BackgroundWriter {
   #chunks: Buffer[] = [];
-  /** Includes what is being written. */
+  /** Number of buffered bytes, including those of the write in progress. */
   #bytes = 0;
   #droppedBytes = 0;
 

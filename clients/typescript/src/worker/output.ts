@@ -5,7 +5,7 @@ import { Socket } from "node:net";
 import { stripVTControlCharacters } from "node:util";
 import { BACKLOG_BYTES_MAX, BackgroundWriter } from "./log.js";
 
-/** The node keeps no more of an attempt's output. */
+/** The node keeps only this much of the end of an attempt's output. */
 export const TAIL_BYTES_MAX = 16 * 1024;
 
 /**
@@ -29,13 +29,13 @@ export function wrapStream(
       if (background && isBlocking(stream.fd)) background.write(Buffer.from(args[0]));
       else if (stream.writableLength < BACKLOG_BYTES_MAX) Reflect.apply(write, stream, args);
     } catch {
-      // The run has its copy.
+      // A failed write to the log is harmless, because the run's output already has a copy.
     }
     return true;
   };
 }
 
-/** Node.js writes to a pipe without blocking, until a child process inherits it: the start of the child changes the mode for both. */
+/** Whether writes to a descriptor block. A pipe of Node.js becomes blocking as soon as a child process inherits it. */
 function isBlocking(descriptor: number): boolean {
   try {
     const flags = /flags:\s+(\d+)/.exec(readFileSync(`/proc/self/fdinfo/${descriptor}`, "utf8"))![1]!;

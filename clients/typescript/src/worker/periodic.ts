@@ -8,7 +8,7 @@ import { Refused } from "../errors.js";
 import { warn } from "./threads.js";
 
 const SETTLED_INTERVAL_MS = 60_000;
-/** While workers of another version run, and after an error. */
+/** Interval between updates while workers of another version run, and after an error. */
 const UNSETTLED_INTERVAL_MS = 2000;
 
 export function versionOf(tasks: TaskDocument[]): string {

@@ -2,7 +2,7 @@
 
 import { readdirSync, readFileSync } from "node:fs";
 
-/** A process of another user cannot be frozen, and may keep starting new ones. */
+/** Limit for the rounds of `killAll`. A process of another user cannot be frozen, and could start new ones for ever. */
 const FREEZE_ROUNDS_MAX = 5;
 
 /** Returns the entry in the environment of all programs that an attempt of this process starts. */
@@ -10,7 +10,7 @@ export function markOf(attempt: string): string {
   return `SCHED_STARTED_BY=${process.pid}/${attempt}`;
 }
 
-/** Returns these processes, those with one of the marks, and the descendants of both. Without /proc, it only has the first. */
+/** Returns `roots`, the processes with one of the marks, and the descendants of both. Without /proc, it returns only `roots`. */
 export function findProcesses(roots: number[], marks: string[]): number[] {
   const [found, parents] = [new Set(roots), new Map<number, number>()];
   for (const pid of ignoringErrors(() => readdirSync("/proc").map(Number).filter(Boolean)) ?? []) {

@@ -17,7 +17,7 @@ import type { Ending, ToSession } from "./threads.js";
 
 /** Keeps reasons and progress messages below the node's 4 KiB. */
 const TEXT_CHARACTERS_MAX = 1000;
-/** Unchanged progress is passed on no more often, so a tight loop can report it. */
+/** Minimum interval between two identical progress reports, so that a tight loop does not flood the session. */
 const SAME_PROGRESS_MS = 50;
 /** Time between SIGTERM and SIGKILL for the processes of a stopped handler. It is within the margin of the shortest lease. */
 const KILL_DELAY_MS = 1500;
@@ -25,7 +25,7 @@ const KILL_DELAY_MS = 1500;
 export class RunningAttempt implements Scope {
   readonly context: AttemptContext;
   readonly ending: Ending;
-  /** The session has its ending, so later events cannot change it. */
+  /** Whether `ending` was sent to the session. After that, no event can change the outcome. */
   isReported = false;
   readonly #send: (message: ToSession) => void;
   #children: Children | undefined;
@@ -48,7 +48,7 @@ export class RunningAttempt implements Scope {
     this.#send = send;
   }
 
-  /** Runs the handler, and completes `ending`. Call it in this scope. */
+  /** Runs the handler, and fills in `ending`. The caller must make this attempt the current scope, with `scopes.run`. */
   async run(execute: (context: AttemptContext) => Promise<string | undefined>): Promise<void> {
     try {
       this.#handler = execute(this.context);
@@ -61,7 +61,7 @@ export class RunningAttempt implements Scope {
       if (this.ending.outcome === "failed" && !this.#isStopped) this.#printFailure(error);
     }
     if (this.#isStopped) this.ending.isDisturbed = this.context.hasReadSignal || this.#children !== undefined;
-    // The programs of other failed jobs stay, because one may be a helper that all jobs share.
+    // After an ordinary failure the job's child processes stay, because one may be a helper that all jobs share.
     if (this.#isStopped || (isExclusive(this.context.assignment) && this.ending.outcome === "failed")) this.killProcesses();
     this.#children?.release();
     if (this.#folder) ignoringErrors(() => process.chdir(this.#folder!));
@@ -71,16 +71,16 @@ export class RunningAttempt implements Scope {
   stop(reason: string): void {
     if (this.#isStopped) return;
     this.#isStopped = true;
-    // Before the signal, which can end a shell and so hide its children.
+    // Find the processes before the abort signal fires. It can end a shell, whose children would then be harder to find.
     this.#children?.terminate();
     const handler = this.#handler && new WeakRef(this.#handler);
     this.#handler = undefined;
     setTimeout(() => this.#enforceStop(handler), KILL_DELAY_MS).unref();
-    // In this scope, because a listener of the signal can throw.
+    // Abort within this attempt's scope, so that an error thrown by a listener of the signal is attributed to this attempt.
     scopes.run(this, () => this.context.abort(new Stopped(reason)));
   }
 
-  /** A handler that can never continue has ended, for example because the callback that it waits for has thrown. */
+  /** Kills the attempt's processes. If the handler's promise was garbage-collected, it can never settle, so the wait for it ends. */
   #enforceStop(handler: WeakRef<object> | undefined): void {
     this.killProcesses();
     if (!this.isReported && handler && isGarbage(handler)) this.#stopWaiting?.();
@@ -96,7 +96,7 @@ export class RunningAttempt implements Scope {
   }
 
   prepareFolderChange(target: string): void {
-    // Not `process.cwd`: graceful-fs would cache its answer beyond the change.
+    // Avoid `process.cwd`: graceful-fs would cache its result, and still return it after the folder has changed.
     const folder = ignoringErrors(() => realpathSync.native("."));
     if (target === folder) return;
     if (this.hasNeighbours || this.ending.ended_at_ms) {
@@ -132,7 +132,7 @@ export class RunningAttempt implements Scope {
   }
 }
 
-/** Leaves out the frames of this library and of Node.js. Alerts quote the last lines of the output, and those would fill them. */
+/** Formats an error without the stack frames of this library and Node.js, which would fill the few lines that an alert quotes. */
 export function formatError(error: unknown): string {
   const isForeign = (line: string) => /^\s+at .*[^{]$/.test(line) && (line.includes(join(__dirname, "../")) || /[ (]node:/.test(line));
   const lines = inspect(error).split("\n");
@@ -145,7 +145,7 @@ function describeError(error: unknown): Omit<Ending, "attempt"> {
   return { outcome: "failed", reason: shorten(error instanceof Error ? String(error) : inspect(error)) };
 }
 
-/** The node cannot read a request that has half of a surrogate pair. */
+/** Truncates a string. A surrogate pair that is cut in half is replaced, because the node could not parse the request. */
 function shorten(text: string): string {
   return text.slice(0, TEXT_CHARACTERS_MAX).toWellFormed();
 }

@@ -7,19 +7,19 @@ import { subscribe } from "node:diagnostics_channel";
 import { syncBuiltinESMExports } from "node:module";
 import { wrapStream } from "./output.js";
 
-/** The receiver of what one attempt causes. */
+/** Receives the output, child processes and uncaught errors of one attempt. */
 export interface Scope {
   readonly ticket: number;
   write(text: string): void;
   adopt(child: ChildProcess): void;
   /** Throws if the attempt must not change the working folder. */
   prepareFolderChange(target: string): void;
-  /** Gets an error that would end the process. */
+  /** Handles an uncaught error, which would otherwise end the process. */
   contain(error: unknown): void;
 }
 
 export const scopes = new AsyncLocalStorage<Scope | undefined>();
-/** The last error that no scope has contained. */
+/** The last uncaught error that came from outside any handler. */
 export let fatalError: unknown;
 let isWatching = false;
 

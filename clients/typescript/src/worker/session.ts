@@ -1,4 +1,4 @@
-// The thread of a worker that follows the four rules of docs/reference/http-workers.md. threads.ts describes the whole.
+// The thread of a worker that follows the four rules of docs/reference/http-workers.md. threads.ts explains both threads.
 
 import { randomBytes } from "node:crypto";
 import { type MessagePort, parentPort, workerData } from "node:worker_threads";
@@ -25,27 +25,27 @@ import {
 
 /** One timer checks all deadlines, which is cheaper than one for each attempt. */
 const TICK_MS = 50;
-/** Wait for further results, so that short jobs share a request. */
+/** How long to wait for further results before a poll, so that short jobs share a request. */
 const GATHER_MS = 1;
-/** The default prefetch is what the worker has done in this time, rounded down to a step. Each change costs a commit. */
+/** The default prefetch is the number of jobs done in this window. It is rounded down to a step, as each change costs a commit. */
 const PREFETCH_WINDOW_MS = 250;
 const PREFETCH_STEPS = [256, 64, 16];
-/** Time for an answer beyond the node's wait. It leaves time to find another node before handlers must stop. */
+/** Timeout of a poll, on top of the time for which the node holds it. It leaves time to find another node before handlers must stop. */
 const ANSWER_MS = 1500;
 /** Time for a handler to end after its signal. */
 const STUCK_MS = 5000;
-/** An event loop that is blocked for longer gives back the attempts that it has not started. */
+/** If the event loop is blocked for longer than this, the worker gives back the attempts that it has not started. */
 const BLOCKED_MS = 3000;
 /** Time for the last requests of a worker that stops. With the default grace, all fits into the 30 s of Kubernetes. */
 const LEAVE_MS = 4000;
 /** Time for which stuck handlers may hold up other work, before the process is replaced. */
 const OBSTRUCTION_MS = 10_000;
-/** Growth and maximum of the pause after all nodes have failed. The maximum is a fifth of the time in which a new leader expects its workers. */
+/** Step and maximum of the pause after all nodes have failed. The maximum is a fifth of a new leader's grace period for workers. */
 const PAUSE_STEP_MS = 50;
 const PAUSE_MS_MAX = 2000;
-/** Leaves a quarter of a request for the attempts that are only named. */
+/** Maximum size of the reports in one request. The last quarter of the node's 4 MiB is for the ids of the attempts that did not fit. */
 const REPORTS_BYTES_MAX = 3 * 1024 * 1024;
-/** Interval of warnings while no node answers. */
+/** Interval of warnings while no node responds. */
 const WARNING_MS = 30_000;
 
 const STOPPING: StopCause = { outcome: "stopped", reason: "the worker is stopping" };
@@ -60,17 +60,17 @@ class Session {
   readonly #held = new Map<string, HeldAttempt>();
   /** Reports, as JSON, that the cluster has not recorded yet. */
   readonly #ended = new Map<string, string>();
-  /** Attempts that count as ended, although their handlers still run, with their runs. */
+  /** Maps attempt to run, for the attempts that were reported as ended although their handlers still run. */
   readonly #abandoned = new Map<string, string>();
-  /** Nodes that have refused this worker since the last answer. */
+  /** Nodes that have rejected this worker since the last response. */
   readonly #refusers = new Set<string>();
   #outputWanted = new Set<string>();
 
   #seq = 0;
   #prefetch: number;
-  /** Handlers that have ended in this window. */
+  /** Number of handlers that have ended in the current prefetch window. */
   #doneCount = 0;
-  /** `listening` and `gathering` give way to a new request. The answer to a report comes soon, and is worth the wait. */
+  /** A new poll may interrupt `listening` and `gathering`. It waits for `reporting`, because nodes respond to reports quickly. */
   #phase: "listening" | "gathering" | "reporting" | "backing off" | "closed" = "gathering";
   #nextPoll: NodeJS.Timeout | undefined;
   #failures = 0;
@@ -106,7 +106,7 @@ class Session {
 
   #receive(message: ToSession): void {
     if (message.kind === "drain") return this.#beginDrain();
-    // A stop explains the exit, so it counts against no run.
+    // An exit is expected while the worker drains, so it is not reported as a crash of the running attempts.
     if (message.kind === "exiting") return this.#endAll(this.#drain ? STOPPING : message);
     if (message.kind === "ended") {
       this.#doneCount += message.endings.length;
@@ -186,7 +186,7 @@ class Session {
 
   #handleFailure(address: string, error: Error): void {
     const { nodeCount } = this.#transport;
-    // A 409 ends when the other worker with this name has gone.
+    // Status 409 means that another worker has this name. Keep trying, because that worker may go away.
     if (error instanceof Refused && !isTemporary(error.problem) && error.problem.status !== 409) {
       // One node may be behind, and not know the token yet.
       if (2 * this.#refusers.add(address).size > nodeCount) return this.#close(error.problem);
@@ -212,7 +212,7 @@ class Session {
     const offers = answer.start.flatMap((assignment) => this.#accept(assignment) ?? []);
     for (const attempt of answer.recorded) this.#ended.delete(attempt);
     this.#outputWanted = new Set(answer.send_output);
-    // After the stops, because this lets waiting attempts start. An empty offer wakes those that have waited for contact.
+    // Record the contact only after the stops above, because it lets waiting attempts start. Even an empty offer wakes them.
     this.#shared.contactAt = sentAt;
     if (this.#held.size > 0) this.#send({ kind: "offer", offers });
 
@@ -301,7 +301,7 @@ class Session {
     if (!held.isStuck) warn(`run ${run}: ${(held.stop.reason += "; the handler has ignored its signal")}`);
     held.isStuck = true;
     if (this.#options.onStuck === "kill") return this.#reportAndKill(Math.min(time + LAST_REPORT_MS, leaseEndsAt));
-    // The report of an exclusive attempt would let the next one start beside it.
+    // Do not report a stuck exclusive attempt yet: the cluster would start the next attempt while this one still runs.
     if (isExclusive(held.assignment) && (this.#isReplacing || !isPastGrace)) return;
     this.#abandoned.set(attempt, run);
     this.#end({ attempt, outcome: held.stop.outcome });
@@ -314,7 +314,7 @@ class Session {
     return [...this.#held.values()].some((held) => (held.isStuck && !held.stop?.isPrecaution) || runs.has(held.assignment.run));
   }
 
-  /** Drains the worker, and then ends its process. Not during an outage, which would cost the results that are not recorded. */
+  /** Drains the worker and ends its process if stuck handlers obstruct it. An outage delays this, to keep unrecorded results. */
   #replaceIfObstructed(time: number): void {
     if (!this.#shared.hasContact || !this.#isObstructed()) this.#unobstructedAt = time;
     if (!this.#drain && time - this.#unobstructedAt >= OBSTRUCTION_MS) {
@@ -365,13 +365,13 @@ class Session {
     if (this.#ended.size > 0) warn(`worker ${this.#options.name} stops with ${this.#ended.size} results that the cluster has not recorded`);
     this.#phase = "closed";
     this.#cancelNextPoll();
-    // The answer to an open request no longer counts.
+    // The response to an open request no longer counts.
     this.#seq++;
     this.#shared.markClosed();
     this.#send(this.#isReplacing ? { kind: "replace" } : { kind: "closed", problem });
   }
 
-  /** Kills this process, after all that it has started. */
+  /** Kills all processes that this one has started, and then this process itself. */
   #killProcess(): void {
     killAll([process.pid], [...this.#abandoned.keys()].map(markOf));
     process.kill(process.pid, "SIGKILL");

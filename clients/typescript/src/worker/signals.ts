@@ -8,8 +8,8 @@ const listeners = new Set<unknown>();
 /**
  * Calls `stop` at SIGTERM, SIGHUP and SIGINT. Returns the function to call when the worker has stopped.
  *
- * A listener keeps a signal from ending the process. Unless the program has one of its own, the last worker therefore ends the process, which
- * an HTTP server would keep alive for ever.
+ * A listener keeps a signal from ending the process. Unless the program has one of its own, the last worker therefore ends the process,
+ * which an HTTP server would keep alive for ever.
  */
 export function stopOnSignals(stop: () => void): () => void {
   let mustExit = false;

@@ -9,7 +9,7 @@ import { createInterface } from "node:readline";
 import { BackgroundWriter } from "./log.js";
 import { killAll, signalAll } from "./processes.js";
 
-/** Time for a slow log, after the worker and its programs have ended. */
+/** How long to wait for a slow log to accept the remaining output, after the worker and its programs have ended. */
 const FLUSH_MS = 10_000;
 
 async function killAfterWorker(): Promise<void> {
@@ -28,14 +28,14 @@ async function killAfterWorker(): Promise<void> {
 async function relay(pipe: number): Promise<void> {
   const [log, isFile] = [new BackgroundWriter(pipe + 1), fstatSync(pipe + 1).isFile()];
   for await (const chunk of new Socket({ fd: pipe, writable: false })) {
-    // A file has no reader that could stall, so it gets even the largest burst.
+    // A file cannot stall as the reader of a pipe can, so wait for each write and drop nothing.
     if (isFile) await new Promise((resolve) => writeFile(log.descriptor, chunk, resolve));
     else log.write(chunk);
   }
 }
 
-// systemd signals every process, but handlers still have their grace.
+// Ignore stop signals: systemd sends them to every process of the service, but the handlers still have their grace period.
 for (const signal of ["SIGTERM", "SIGHUP", "SIGINT"]) process.on(signal, () => {});
 const relays = Array.from({ length: Number(process.argv[2]) }, (_, index) => relay(3 + 2 * index));
-// `process.exit` would wait for a blocked write.
+// The process ends itself with SIGKILL, because `process.exit` would wait for a blocked write.
 void Promise.allSettled([killAfterWorker(), ...relays]).then(() => setTimeout(signalAll, FLUSH_MS, [process.pid], "SIGKILL").unref());

@@ -1,4 +1,4 @@
-// What the two threads of a worker exchange.
+// The messages and the shared memory between the two threads of a worker.
 //
 // The application's thread runs the handlers (worker.ts). The session's thread talks to the cluster and watches all deadlines (session.ts),
 // so a handler that blocks its event loop costs no lease. A message can wait for long behind such a handler. Therefore shared memory
@@ -9,13 +9,13 @@ import type { TransportOptions } from "../cluster/transport.js";
 import { now } from "../duration.js";
 import { BackgroundWriter } from "./log.js";
 
-/** An answer counts for so long after its request was sent. */
+/** A response proves contact with the cluster for this long, counted from when its request was sent. */
 export const CONTACT_MS = 4000;
 /** How often the event loop of the handlers shows that it runs. */
 export const PULSE_MS = 100;
-/** Time for the last reports of a process that ends. Without them, its runs wait for their leases, and all count as its cause. */
+/** Timeout for the last reports of an exiting process. Unreported runs wait until their leases end, and are all blamed for the exit. */
 export const LAST_REPORT_MS = 2000;
-/** Twice the most slots and prefetch together. */
+/** Size of the ticket table: twice the maximum of slots plus prefetch. Each attempt that waits to start has an open ticket. */
 const TICKETS_MAX = 4096;
 
 export interface SessionOptions {
@@ -69,7 +69,7 @@ export class SharedState {
     this.#tickets = new Int32Array(memory, 24);
   }
 
-  /** When the last answered request was sent. */
+  /** When the last successful poll was sent. */
   get contactAt(): number {
     return Number(Atomics.load(this.#times, 0));
   }
@@ -91,7 +91,7 @@ export class SharedState {
     Atomics.store(this.#times, 1, BigInt(time));
   }
 
-  /** The attempt whose code last had the event loop, or 0. */
+  /** Ticket of the attempt whose code ran last on the event loop, or 0. */
   get activeTicket(): number {
     return Atomics.load(this.#activeTicket, 0);
   }

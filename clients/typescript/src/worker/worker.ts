@@ -1,4 +1,4 @@
-// The part of a worker that runs handlers, in the application's thread. threads.ts describes the whole.
+// The part of a worker that runs handlers, in the application's thread. threads.ts explains both threads.
 
 import { randomBytes } from "node:crypto";
 import { closeSync, openSync } from "node:fs";
@@ -16,23 +16,23 @@ import { createTurnHook, fatalError, scopes, watchProcess } from "./scope.js";
 import { stopOnSignals } from "./signals.js";
 import { type FromSession, LAST_REPORT_MS, type Offer, PULSE_MS, type SessionOptions, SharedState, type ToSession } from "./threads.js";
 
-/** During a deployment, a newer worker may know the job by then. */
+/** How long a job is snoozed if this worker does not know it. During a deployment, a newer worker may know it by then. */
 const UNKNOWN_JOB_DELAY = "5s";
 /** EX_TEMPFAIL of sysexits.h. It is not 0, so that `Restart=on-failure` starts the next worker. */
 const REPLACE_EXIT_CODE = 75;
-/** Descriptors that must be left. The start of a program alone needs eight. */
+/** With fewer free file descriptors, the process counts as out of files. Starting one program already takes eight. */
 const FREE_FILES_MIN = 16;
 
 export interface WorkerOptions {
   /** Handlers at once; 10 by default. */
   slots?: number;
-  /** Further runs that wait at the worker. By default it takes some while jobs end quickly. */
+  /** Number of runs that the worker fetches ahead, beyond its slots. By default it prefetches only while jobs end quickly. */
   prefetch?: number;
-  /** By default those of all jobs. */
+  /** Queues to serve. By default the queues of all the application's jobs. */
   queues?: readonly string[];
   /** Unique among the workers. By default the host's name with a random suffix. */
   name?: string;
-  /** For the policies `require` and `prefer`. */
+  /** Labels by which the policies `require` and `prefer` select this worker. */
   labels?: Record<string, string>;
   /** Time for running handlers after `stop`, before their signals abort; 20 s by default. */
   grace?: Duration;
@@ -48,7 +48,7 @@ export interface WorkerOptions {
 /** Runs the jobs of an application. `app.work` starts one. */
 export class Worker {
   readonly name: string;
-  /** Resolves when the worker has stopped. Rejects if the cluster refuses its token or its periodic jobs. */
+  /** Resolves when the worker has stopped. Rejects if the cluster does not accept its token or its periodic jobs. */
   readonly done: Promise<void>;
   readonly #app: JobOwner;
   readonly #slots: number;
@@ -139,7 +139,7 @@ export class Worker {
     if (returned.length > 0) this.#send({ kind: "ended", endings: returned.map(({ ending }) => ending) });
   }
 
-  /** Passes results on, and then fills the free slots. In this order, because the next handler may block. */
+  /** Sends results to the session, and then fills the free slots. Results go first, because the next handler may block the thread. */
   #advance(): void {
     this.#reportReturned();
     while (this.#running.size < this.#slots && this.#shared.hasContact) {
@@ -157,17 +157,17 @@ export class Worker {
   async #runAttempt({ ticket, assignment }: Offer): Promise<void> {
     const running = new RunningAttempt(ticket, this.#slots > 1, assignment, this.#send);
     this.#running.set(assignment.attempt, running);
-    // Only limits need to know which handler blocks the event loop.
+    // The hook tracks which handler blocks the event loop. It slows promises down, so only attempts with a time limit enable it.
     if (assignment.time_limit_ms || assignment.progress_timeout_ms) this.#turnHook.enable();
     this.#shared.activeTicket = ticket;
     await scopes.run(running, () => running.run((context) => this.#execute(context)));
-    // Every further job would fail too, and any earlier one may be the cause. So this counts as a crash of the worker.
+    // Without free file descriptors every further job would fail too. Any earlier job may have leaked them, so the worker exits.
     if (running.ending.outcome === "failed" && this.#mayExit && isOutOfFiles()) {
       console.error("sched: worker %s exits, because it cannot open more files; a service manager must start it again", this.name);
       process.exit(REPLACE_EXIT_CODE);
     }
     this.#running.delete(assignment.attempt);
-    // Not at once: a promise that the handler has rejected and not awaited is noticed before.
+    // Report in the next turn of the event loop, so that an unhandled rejection from this handler can still fail the attempt.
     if (this.#returned.push(running) === 1) setImmediate(() => this.#advance());
   }
 
