@@ -95,7 +95,7 @@ class Runner:
         self._interrupt: Callable[[], object] = _raise_stopped
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._handle_signals()
-        # Before the import, because handlers of logs keep the stream that they find.
+        # Replace the streams before the application is imported, because logging handlers keep the stream that they find.
         sys.stdout, sys.stderr = (
             io.TextIOWrapper(OutputTee(number, self._send_output), "utf-8", "backslashreplace", write_through=True) for number in (1, 2)
         )
@@ -103,7 +103,7 @@ class Runner:
         self._streams = sys.stdout, sys.stderr
         self._folder = os.open(".", os.O_RDONLY) if os.access(".", os.R_OK) else None
         self._leftovers = Leftovers()
-        # After the import, which may have patched them for gevent.
+        # Create these after the import, because the application may patch their modules for gevent.
         self._lock = threading.RLock()
         self._asyncio = asyncio.Runner()
 
@@ -141,7 +141,7 @@ class Runner:
                 if kind == "start":
                     self._tasks[attempt] = loop.create_task(self._run_async(start))
                 elif attempt in self._tasks:
-                    # After its first step: a task that is cancelled earlier would report nothing.
+                    # Cancel the task only after it has begun to run. Otherwise it would report nothing.
                     loop.call_soon(self._tasks[attempt].cancel)
 
         def on_readable() -> None:
@@ -174,7 +174,7 @@ class Runner:
         """Uses the loop of the ``async`` jobs, to which their pools of connections are bound."""
         loop = self._asyncio.get_loop()
         task = loop.create_task(coroutine)
-        # `Stopped` would be raised in whatever the loop runs at that moment, and the task would live on.
+        # Stop by cancelling the task. `Stopped` would be raised in whatever the loop runs at that moment, and the task would live on.
         self._interrupt = lambda: loop.call_soon_threadsafe(task.cancel)
         try:
             return loop.run_until_complete(task)
@@ -213,7 +213,7 @@ class Runner:
         self._send("ended", attempt, [report, damage, self._leftovers.has_threads()])
 
     def _restore_process(self) -> str:
-        """Undoes the changes of the whole process that would fail the next job. Returns why that is impossible, or an empty text."""
+        """Resets the streams, alarm and working folder for the next job. Returns why that failed, or an empty string."""
         sys.stdout, sys.stderr = self._streams
         signal.alarm(0)
         try:
@@ -283,7 +283,7 @@ class Runner:
 
 
 def job_name(payload: object) -> str:
-    """Returns the job that a payload names, or an empty text."""
+    """Returns the job that a payload names, or an empty string."""
     name = payload.get("job") if isinstance(payload, dict) else None
     return name if isinstance(name, str) else ""
 
@@ -324,7 +324,7 @@ def _load_app(target: str) -> App:
 def _describe_app(app: App) -> dict[str, Any]:
     jobs, client = [app.jobs[name] for name in sorted(app.jobs)], app.client
     for job in jobs:
-        # A hint without a form in JSON stops the worker now, not a job later.
+        # Read the type hints now, so that one which JSON cannot represent fails the worker's start instead of a later job.
         job._signature()
     return {
         "name": app.name,

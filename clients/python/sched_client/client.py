@@ -14,7 +14,7 @@ from .errors import SchedError, Unreachable, from_problem
 from .tasks import Task
 from .transport import PAUSE_MAX, Transport
 
-#: Tasks and bytes in one request of many; well below the nodes' limits.
+#: Maximum number of tasks and bytes in a batch; well below the nodes' limits for a request.
 BATCH_TASKS_MAX, BATCH_BYTES_MAX = 250, 1024 * 1024
 #: Longest wait of one request, in seconds. A silent node is noticed only after it.
 WAIT_MAX = 5.0
@@ -79,7 +79,7 @@ class Client:
         self.close()
 
     def request(self, method: str, path: str, body: object = None, *, wait: float = 0) -> Any:
-        """Calls a route, such as ``("POST", "/v1/tasks/42/pause", {"note": "x"})``. Returns the answer's JSON, or else its text.
+        """Calls a route, such as ``("POST", "/v1/tasks/42/pause", {"note": "x"})``. Returns the response's JSON, or else its text.
 
         ``wait`` adds the parameter of that name, in seconds. The client's namespace is not added.
         """
@@ -210,7 +210,7 @@ def _join_batches(documents: list[bytes]) -> Iterator[bytes]:
 
 
 def _check_batch(answer: Mapping[str, Any]) -> None:
-    """Raises the first refusal. After a temporary one, the whole batch is repeated: accepted tasks get their first answer."""
+    """Raises the first rejection in a batch. After a temporary one the whole batch is sent again, which creates no task twice."""
     for result in answer["results"]:
         if "code" in result:
             raise from_problem(result)

@@ -20,7 +20,7 @@ from .keys import AccessToken, fingerprint_of, pem_blocks
 CLUSTER_NAME = "sched.internal"
 #: Maximum size of the certificates that a node sends.
 _TRUST_BYTES_MAX = 256 * 1024
-#: OpenSSL's words for an answer in another protocol.
+#: The errors that OpenSSL reports when the server does not speak TLS.
 _NOT_TLS = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE")
 _UTC_TIME, _GENERALIZED_TIME = rb"\x17\x0d\d{12}Z", rb"\x18\x0f\d{14}Z"
 _VALIDITY = re.compile(rb"(?<=\x30[\x1e\x20\x22])(%b|%b)(%b|%b)" % (2 * (_UTC_TIME, _GENERALIZED_TIME)))
@@ -29,7 +29,7 @@ _VALIDITY = re.compile(rb"(?<=\x30[\x1e\x20\x22])(%b|%b)(%b|%b)" % (2 * (_UTC_TI
 class Connection:
     """A verified connection to a node, for one request at a time.
 
-    Raises :class:`~sched_client.errors.Untrusted`, or ``OSError`` if the node does not answer.
+    Raises :class:`~sched_client.errors.Untrusted`, or ``OSError`` if the node does not respond.
     """
 
     _socket: ssl.SSLSocket
@@ -43,7 +43,7 @@ class Connection:
         self._headers = f"Host: {CLUSTER_NAME}\r\nAuthorization: Bearer {token.text}\r\nContent-Type: application/json\r\n"
 
     def exchange(self, method: str, path: str, body: bytes, key: str, timeout: float) -> tuple[http.client.HTTPResponse, bytes]:
-        """Sends a request, and returns the answer with its body. Unlike ``http.client``, it writes head and body in one packet."""
+        """Sends a request, and returns the response with its body. Unlike ``http.client``, it writes head and body in one packet."""
         headers = self._headers + (f"Idempotency-Key: {key}\r\n" if key else "")
         self._socket.settimeout(timeout)
         self._socket.sendall(f"{method} {path} HTTP/1.1\r\n{headers}Content-Length: {len(body)}\r\n\r\n".encode() + body)
@@ -91,7 +91,7 @@ def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> byte
         text = _get_trust(address, timeout).decode(errors="replace")
         certificates = [content for tag, content in pem_blocks(text) if tag == "CERTIFICATE"]
     except OSError as error:
-        # Before the next clause, because a closed connection is both.
+        # This clause comes first, because a closed connection raises an error that is both an `OSError` and an `HTTPException`.
         if getattr(error, "reason", None) not in _NOT_TLS:
             raise
         certificates = []
@@ -109,12 +109,12 @@ def _cluster_certificate(address: str, fingerprint: str, timeout: float) -> byte
 
 
 def _get_trust(address: str, timeout: float) -> bytes:
-    """Reads ``/trust``. The answer is public, and a forged one is noticed. TLS only tells a proxy that routes by name where to go."""
+    """Reads ``/trust`` without verifying the server: the fingerprint exposes a forgery. TLS only serves proxies that route by name."""
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     tls.check_hostname, tls.verify_mode = False, ssl.CERT_NONE
     tls.set_alpn_protocols(["http/1.1"])
     with _dial(address, tls, timeout) as stream, http.client.HTTPResponse(stream) as response:
-        # Only for the advice: the second connection verifies the name.
+        # This check only gives a better error message. The second connection is the one that verifies the name.
         if CLUSTER_NAME.encode() not in (stream.getpeercert(binary_form=True) or b""):
             raise Untrusted(
                 f"{address} is not a node: its certificate is not for {CLUSTER_NAME}; check the address, or make the proxy pass TCP "
@@ -140,7 +140,7 @@ def _interrupt(stream: ssl.SSLSocket) -> None:
 def _undated(certificate: bytes) -> bytes:
     """Returns the certificate with the widest dates that fit into its bytes: until 2049, or until 9999.
 
-    The fingerprint alone decides whether a certificate is trusted, and one from a company's authority expires. OpenSSL would then refuse
+    The fingerprint alone decides whether a certificate is trusted, and one from a company's authority expires. OpenSSL would then reject
     it. It does not check the signature of the certificate that it is given to trust.
     """
 

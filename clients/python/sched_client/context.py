@@ -20,19 +20,19 @@ class Snooze(Exception):
 
     def __init__(self, delay: Duration, reason: str = "") -> None:
         super().__init__(reason)
-        # Checked here: a node would refuse the worker's whole request, with the results of other jobs.
+        # Validate the delay now: for an invalid one, a node would reject the worker's whole request, with the results of other jobs.
         self.delay = format_duration(min(to_seconds(format_delay(delay)), SNOOZE_MAX))
 
 
 class Stopped(KeyboardInterrupt):
     """Raised inside a plain function that must end. An ``async`` function gets ``asyncio.CancelledError`` instead.
 
-    Libraries clean up after its base class: psycopg 3 cancels its query in the server.
+    It is a ``KeyboardInterrupt`` because libraries clean up after that one: psycopg 3 cancels its query in the server.
     """
 
 
 def unwrap_decision(error: BaseException) -> BaseException:
-    """Returns the first :class:`Snooze` or :class:`GiveUp` of a group that has nothing else, as from a ``TaskGroup``; or else the error."""
+    """Unwraps an exception group that contains only :class:`Snooze` and :class:`GiveUp`. Returns any other error unchanged."""
     while isinstance(error, BaseExceptionGroup) and error.split((Snooze, GiveUp))[1] is None:
         error = (error.subgroup(GiveUp) or error).exceptions[0]
     return error
@@ -53,12 +53,12 @@ class Context:
         """``TASK:NUMBER``; the same for all attempts."""
         self.attempt: str = start["attempt"]
         self.attempt_number: int = start["attempt_number"]
-        """From 1. A snooze or a lost worker costs an attempt, but no try."""
+        """Number of this attempt, from 1. Unlike ``try_number``, it also grows after a snooze or a lost worker."""
         self.try_number: int = start["try_number"]
         self.scheduled_at = datetime.fromtimestamp(start["scheduled_at_ms"] / 1000, UTC)
         self.params: Mapping[str, str] = start.get("params", {})
         self.inputs: Mapping[str, Any] = start.get("inputs", {})
-        """Results of the tasks that this one follows or needs, by name."""
+        """Results of the upstream tasks, by name."""
         self.last_result: Any = start.get("last_result")
         self.traceparent: str | None = start.get("traceparent")
         self.worker = worker

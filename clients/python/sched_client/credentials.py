@@ -14,7 +14,7 @@ from .keys import AccessToken, admin_token, parse_fingerprint
 
 T = TypeVar("T")
 
-#: Far more than a key, a chain of certificates or a hundred contexts need.
+#: Maximum size of a credentials file: far more than a key, a chain of certificates or a hundred contexts need.
 FILE_CHARACTERS_MAX = 256 * 1024
 
 
@@ -76,7 +76,7 @@ class Credentials:
             problem = str(error)
         except (AttributeError, KeyError, TypeError):
             problem = "does not have the expected form; run `schedcli login` again"
-        # Outside the handlers, so that no traceback has the file's text.
+        # Raise outside the `except` clauses, so that no chained exception shows the file's content.
         raise CredentialsError(f"{path}: {problem}")
 
 
@@ -128,7 +128,7 @@ def _open(path: str, flags: int) -> int:
 
 
 def _read(path: Path, *, is_private: bool = True) -> str | None:
-    """Reads a file; ``None`` if it does not exist. Refuses a private one to which other users have access."""
+    """Reads a file; ``None`` if it does not exist. Rejects a private one to which other users have access."""
     try:
         with open(path, encoding="utf-8", opener=_open) as file:
             status = os.fstat(file.fileno())
@@ -150,7 +150,7 @@ def _read(path: Path, *, is_private: bool = True) -> str | None:
 
 
 def _access_problem(status: os.stat_result, user: int) -> str:
-    """Returns why a private file is refused. One of root may be readable by a group, as in mounted secrets."""
+    """Returns why a private file is rejected. A file owned by root may be readable by its group, as mounted secrets are."""
     owner, mode = status.st_uid, stat.S_IMODE(status.st_mode) & 0o777
     if user != 0 and owner not in (0, user):
         return f"belongs to user {owner}, but this process runs as user {user}; change the file's owner"

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 else:
     DjangoTask, DjangoResult = base.Task, TaskResult
 
-#: The end of a traceback that is kept, so that several fit into a result.
+#: Only this much of the end of a traceback is kept, so that several fit into a result.
 TRACEBACK_BYTES_MAX = 3000
 _STATUSES = {
     "PENDING": TaskResultStatus.READY,
@@ -205,7 +205,7 @@ class _TaskApp(App):
 
     def build_job(self, task: DjangoTask) -> Job[..., Any, Any]:
         def run(**call: Any) -> Any:
-            # As around a request.
+            # Clean up database connections before and after the job, as Django does around a request.
             reset_queries()
             close_old_connections()
             try:
@@ -236,7 +236,7 @@ def app(alias: str = "default") -> App:
     """Sets Django up, imports the module ``tasks`` of each installed application, and returns the jobs of a backend."""
     django.setup()
     autodiscover_modules("tasks")
-    # Django keeps caches in the context, and each job gets a copy of this one. Otherwise each job would connect again.
+    # Create the caches now. Django keeps them in a context variable, which jobs inherit; otherwise each job would connect again.
     caches.all()
     backend = task_backends[alias]
     if not isinstance(backend, Backend):

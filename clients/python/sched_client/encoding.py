@@ -17,14 +17,14 @@ from pydantic import BaseModel, ConfigDict, JsonValue, PydanticUserError, TypeAd
 
 from .errors import ResultNotStored, WrongArguments
 
-#: A text such as ``"90s"``, a ``timedelta``, or seconds.
+#: A string such as ``"90s"``, a ``timedelta``, or seconds.
 Duration = str | timedelta | float
 
-#: Nodes refuse a whole request that is nested 128 levels deep.
+#: Maximum nesting of a value. Nodes reject a whole request that is nested 128 levels deep.
 DEPTH_MAX = 64
 #: The nodes' limit for a result.
 RESULT_BYTES_MAX = 16 * 1024
-#: The only key of a result that stands for one that could not be stored. Its value is the reason.
+#: A result that cannot be stored is replaced by the placeholder ``{"$unstored": REASON}``.
 UNSTORED = "$unstored"
 _UNIT_SECONDS = {"ms": 0.001, "s": 1, "m": 60, "h": 3600, "d": 86400, "w": 604800}
 #: By default, Pydantic takes bytes for UTF-8, and turns NaN into null.
@@ -72,7 +72,7 @@ def to_json(document: object) -> bytes:
 
 
 def check_json(value: object, depth: int = 0) -> None:
-    """Raises ``ValueError`` for a JSON value that a node would change or refuse."""
+    """Raises ``ValueError`` for a JSON value that a node would change or reject."""
     if isinstance(value, (dict, list)):
         if depth >= DEPTH_MAX:
             raise ValueError(f"is nested more than {DEPTH_MAX} levels deep")
@@ -85,14 +85,14 @@ def check_json(value: object, depth: int = 0) -> None:
 
 
 def unstored_result(error: Exception) -> dict[str, str]:
-    """Warns, and returns the stand-in for a result. The job's work is done, so a failure would only make someone repeat it."""
+    """Warns, and returns the placeholder for a result that cannot be stored. Failing the job would cause its work to be repeated."""
     reason = str(error)[:1000].encode(errors="backslashreplace").decode()
     print(f"sched: the job has finished, but its result is not stored: {reason}", file=sys.stderr)
     return {UNSTORED: reason}
 
 
 def require_stored(result: Any) -> Any:
-    """Returns a result, unless it is such a stand-in."""
+    """Returns the result, or raises :class:`ResultNotStored` if it is the placeholder from :func:`unstored_result`."""
     if isinstance(result, dict) and result.keys() == {UNSTORED}:
         raise ResultNotStored(f"the job has finished, but its result is not stored: {result[UNSTORED]}")
     return result
@@ -102,12 +102,12 @@ class Codec:
     """Converts values of one type to JSON values, and back. Raises ``ValueError`` with the value's name."""
 
     def __init__(self, hint: Any) -> None:
-        # In a list, because Pydantic takes no configuration for a model itself.
+        # The type is wrapped in a list, because Pydantic accepts no configuration if the outermost type is a model.
         self._adapter = TypeAdapter[list[Any]](list[hint], config=_CONFIG)
         self._takes_none = hint in (NoneType, Any)
 
     def encode(self, name: str, value: Any) -> Any:
-        # The usual result.
+        # Most jobs return `None`, so skip Pydantic for it.
         if value is None and self._takes_none:
             return None
         try:
@@ -117,7 +117,7 @@ class Codec:
                 raise ValueError("Pydantic writes a secret as asterisks; let the job read it from its settings")
             (encoded,) = pydantic_core.from_json(text)
             check_json(encoded)
-            # Pydantic trusts the fields of an existing model or dataclass. The reader will not.
+            # Decode the value as its receiver will, because Pydantic does not validate the fields of an existing model or dataclass.
             read = type(self._adapter.validate_json(text, by_name=True)[0])
             if (issubclass(read, BaseModel) or is_dataclass(read)) and not isinstance(checked[0], read):
                 raise ValueError(f"a {type(value).__name__} would arrive as a {read.__name__}; tell them apart by a Literal field")

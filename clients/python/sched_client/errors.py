@@ -25,7 +25,7 @@ class ResultNotStored(SchedError):
 
 
 class Unreachable(SchedError):
-    """No node has answered in time."""
+    """No node has responded in time."""
 
     def __init__(self, message: str, outcome_unknown: bool = False) -> None:
         super().__init__(message)
@@ -42,7 +42,7 @@ class Untrusted(SchedError):
 
 
 class Refused(SchedError):
-    """The cluster has refused the request. The message says what would be accepted."""
+    """The cluster has rejected the request. The message says what would be accepted."""
 
     def __init__(self, problem: Mapping[str, Any]) -> None:
         super().__init__(problem)

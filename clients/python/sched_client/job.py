@@ -35,9 +35,9 @@ P = ParamSpec("P")
 R = TypeVar("R", covariant=True)
 D = TypeVar("D", covariant=True)
 
-#: Requests of coroutines at once. They have threads of their own, so that a cluster that is down does not use up those of asyncio.
+#: Threads for the requests of coroutines. They are a separate pool, so that an outage does not use up the threads of asyncio.
 ASYNC_REQUESTS_MAX = 32
-#: First and longest pause of ``aresult``. It asks repeatedly, because a request that waits would hold one of these threads.
+#: First and longest poll interval of ``aresult``. It polls, because a request that waits would hold one of these threads.
 RESULT_PAUSE_MIN, RESULT_PAUSE_MAX = 0.01, 0.5
 
 
@@ -115,7 +115,7 @@ class Job(Generic[P, R, D]):
             self._policy["group"] = f"{app.name}.{self.name}" + (f":{options['concurrency']}" if "concurrency" in options else "")
         self._policy.update(options.get("policy", {}))
         self._call_options: CallOptions = {}
-        # Read at first use, because a hint can name a class further down in its module.
+        # The signature is read at first use, because a type hint can name a class further down in its module.
         self._signature = functools.cache(lambda: Signature(self.name, function))
 
     def __repr__(self) -> str:
@@ -157,7 +157,7 @@ class Job(Generic[P, R, D]):
         if (at := options.get("at")) is not None:
             document.update(schedule={"at": at}, late_ok=True)
         if "key" in options:
-            # A name has no comma, and does not end in a colon and digits.
+            # A task's name may not contain a comma or end in `:NUMBER`, so the key is escaped and put in brackets.
             document["name"] = f"{self.app.name}:{self.name}[{str(options['key']).replace('%', '%25').replace(',', '%2C')}]"
             policy["if_exists"] = options.get("if_exists", "keep")
         return Call(self, document)
@@ -221,7 +221,7 @@ class Handle(Generic[R]):
     _needs_check: bool = field(default=False, compare=False, repr=False)
 
     def result(self, timeout: Duration | None = None) -> R:
-        """Waits for the end. Raises :class:`JobFailed`, :class:`ResultNotStored`, or ``TimeoutError`` after ``timeout``; 0 only looks."""
+        """Waits for the result. Raises :class:`JobFailed`, :class:`ResultNotStored`, or ``TimeoutError``; ``timeout=0`` checks once."""
         self._check_job()
         run = self._backend.wait(self.id, _timeout_seconds(timeout))
         if run.state == "FINISHED":
@@ -261,7 +261,7 @@ class Handle(Generic[R]):
         await offload(self.cancel)
 
     def _check_job(self) -> None:
-        """Keeps an id from outside, such as one in a URL, from reading or cancelling other work."""
+        """Rejects a task of another job, so that an id from a user cannot read or cancel unrelated work."""
         if not self._needs_check:
             return
         match self._backend.get_task(self.id):

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 
 #: Separates keys derived by this program from those that others derive from the same key.
 _SALT = b"sched cluster key 1"
-#: Beginning of ``ECPrivateKey`` (RFC 5915) with a key of 32 bytes. Nothing before it has these bytes.
+#: The bytes just before the 32-byte key in ``ECPrivateKey`` (RFC 5915). They occur nowhere earlier in a key file.
 _BEFORE_SCALAR = b"\x02\x01\x01\x04\x20"
 
 

@@ -57,9 +57,9 @@ class Leftovers:
         return any(thread not in self._threads and frame.f_code.co_name != "_worker" for thread, frame in sys._current_frames().items())
 
     def find_leak(self, job: str) -> str:
-        """Describes a leak after a call of a job, or returns an empty text."""
+        """Describes a leak after a call of a job, or returns an empty string."""
         try:
-            # A new descriptor gets the lowest free number.
+            # A new descriptor gets the lowest free number, so that number estimates how many files are open.
             os.close(files := os.dup(2))
             if 0 < self._files_max < 2 * files:
                 return f"it has {files} of at most {self._files_max} files open"

@@ -30,13 +30,13 @@ log = logging.getLogger("sched_client.worker")
 
 #: Time in which a stopped job, or a process without jobs, can clean up before it is killed.
 KILL_DELAY = 3.0
-#: A worker starts no attempt if its last answered request is older than this.
+#: A worker starts no attempt if its last successful poll was sent longer ago than this.
 CONTACT_AGE_MAX = 4.0
-#: Remembered runs that shared a process when it crashed; as many as a worker has slots at most.
+#: How many suspects are remembered: runs that may have crashed or blocked a shared process, and so run alone next time.
 SUSPECTS_MAX = 1000
-#: A job in a shared process that takes longer to stop may be the victim of a blocked event loop.
+#: If a job in a shared process takes longer than this to stop, another job may be blocking their event loop.
 PROMPT_STOP_MAX = 0.5
-#: A process that takes longer to replace has no slots until it is ready, so that other workers get the jobs.
+#: If replacing a process takes longer than this, the worker stops offering its slots, so that other workers get the jobs.
 VACANCY_MAX = 5.0
 #: First and longest pause after a process could not import the application.
 IMPORT_PAUSE_MIN, IMPORT_PAUSE_MAX = 0.5, 15.0
@@ -55,13 +55,13 @@ class Attempt:
     output: bytearray = field(default_factory=bytearray)
     output_size: int = 0
     verdict: dict[str, Any] | None = None
-    """Its report, once it was asked to stop."""
+    """The outcome to report, set when the attempt is asked to stop."""
     stopped_at: float = math.inf
     has_neighbours: bool = False
     """Other jobs have run in its process at the same time."""
     has_returned: bool = False
     report: dict[str, Any] | None = None
-    """Set when it has ended."""
+    """The report for the cluster, set when the attempt has ended."""
 
     def limit(self, name: str) -> float:
         """Returns one of its limits in seconds."""
@@ -78,11 +78,11 @@ class Child(asyncio.BufferedProtocol):
 
     def __init__(self, deadlines: int, place: int, on_message: Callable[[Child, str, str, Any], None]) -> None:
         self.pid = 0
-        """Set when it has imported the application."""
+        """The process id, or 0 until the process has imported the application."""
         self.place = place
         """Its number in the pool, which its replacement inherits."""
         self.has_threads = False
-        """Threads of earlier jobs still work."""
+        """Whether threads that earlier jobs have started are still running."""
         self.attempts: dict[str, Attempt] = {}
         self.is_ready = self.is_shared = self.is_killed = False
         self.exit_code: int | None = None
@@ -107,7 +107,7 @@ class Child(asyncio.BufferedProtocol):
         self.closed.set()
 
     def update_deadline(self, contact_at: float) -> None:
-        """Tells the supervisor when to kill the process, unless it hears of a later time before."""
+        """Tells the supervisor when to kill the process. Each deadline replaces the previous one."""
         limits = (min(one.stopped_at + KILL_DELAY, contact_at + one.limit("kill_after")) for one in self.attempts.values())
         if (deadline := min([self.exit_by, *limits])) != self._deadline:
             with suppress(OSError):
@@ -133,7 +133,7 @@ class Pool:
         """The application's description, once all processes have imported it."""
         self.held: dict[str, Attempt] = {}
         self.contact_at = now()
-        """When the last answered request was sent."""
+        """When the last successful poll was sent."""
         self.done_count = 0
         """Attempts that have started and ended."""
         self._command = [sys.executable, "-m", "sched_client.child", target, worker]
@@ -308,7 +308,7 @@ class Pool:
             log.warning("replacing a process after %s: %s", job_name(attempt.start.get("payload")), damage)
         is_alone = len(child.attempts) == 1
         if (attempt.verdict and (damage or is_alone)) or (damage and is_alone and report["outcome"] == "failed"):
-            # Reported when the process has ended.
+            # Report the attempt only when its process has ended, so that nothing of it runs beside the next attempt.
             attempt.verdict, child.is_ready = report, False
         else:
             self._end(attempt, report)

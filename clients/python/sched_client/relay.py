@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from queue import SimpleQueue
 
-#: Output that waits for a slow log.
+#: Maximum amount of output that is buffered for a slow log.
 BACKLOG_BYTES_MAX = 8 * 1024 * 1024
 #: Time for the last lines when the worker exits, in seconds.
 FLUSH_TIMEOUT = 2.0
@@ -60,7 +60,7 @@ class Relay:
                 announced += dropped
 
     def _write(self, data: bytes) -> int:
-        """Returns the number of bytes that the log has refused."""
+        """Writes to the log, and returns the number of bytes that could not be written."""
         with suppress(OSError):
             while data:
                 try:
@@ -73,7 +73,7 @@ class Relay:
 @contextmanager
 def relayed_output() -> Iterator[None]:
     """Relays standard output and error. If both go to one log, they share a pipe, which keeps their order."""
-    # A descriptor that was closed from the start would otherwise become the next socket.
+    # Open /dev/null for each closed standard descriptor. Otherwise the next socket would get that number.
     while (spare := os.open(os.devnull, os.O_RDWR)) <= 2:
         pass
     os.close(spare)

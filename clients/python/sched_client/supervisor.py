@@ -1,7 +1,7 @@
 """The parent of a process that runs jobs. When that process ends, this one kills all that it has started, and only then exits.
 
-The worker writes deadlines into a pipe. The supervisor also kills at the newest one, and when the pipe closes. So no job outlives its lease
-or its worker, even if the worker is frozen and the job holds the interpreter lock.
+The worker writes deadlines into a pipe. The supervisor also kills the process when the latest deadline passes or the pipe closes. So no
+job outlives its lease or its worker, even if the worker is frozen and the job holds the interpreter lock.
 
 It runs as a script and imports nothing of this package, which keeps it small.
 """
@@ -18,7 +18,7 @@ from contextlib import suppress
 DEADLINE = struct.Struct("d")
 #: Longest wait for killed processes. One that hangs in the kernel, or belongs to another user, must not keep its slot.
 REAP_TIMEOUT = 10.0
-#: Leases also run out while this machine is suspended.
+#: A clock that keeps counting while this machine is suspended, because leases run out then too.
 _CLOCK = getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC)
 _PR_SET_CHILD_SUBREAPER = 36
 
@@ -57,7 +57,7 @@ def _wait(child: int, deadlines: int, signals: int) -> int | None:
     for descriptor in (deadlines, signals):
         poller.register(descriptor, select.POLLIN)
     while (left := deadline - now()) > 0:
-        # In steps, because the timeout does not count a suspension.
+        # Wait in short steps, because the timeout of `poll` does not count the time for which the machine is suspended.
         for descriptor, _ in poller.poll(None if left == math.inf else 1000 * min(left, 0.5)):
             if not (data := os.read(descriptor, 1024 * DEADLINE.size)):
                 return None

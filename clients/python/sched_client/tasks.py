@@ -1,4 +1,4 @@
-"""The tasks of the original scheduler, under their names. Each is a task document, made with a constructor.
+"""The task classes of Indico's scheduler, under the same names. Each of them builds a task document.
 
 >>> from datetime import datetime, timedelta, timezone
 >>> from sched_client.tasks import SampleOneShotTask, SamplePeriodicTask
@@ -64,7 +64,7 @@ class Task:
         }
         return {field: value for field, value in fields.items() if value}
 
-    # The original's accessors.
+    # The accessors of Indico's tasks.
 
     def getId(self) -> int | None:
         """Returns the id, once the task is enqueued."""
@@ -164,7 +164,7 @@ class AlarmTask(SendMailTask):
 class HTTPTask(OneShotTask):
     """Sends an HTTP request, at ``start`` or at once.
 
-    Values of ``headers`` are texts, or secrets: ``{"secret": NAME, "prefix": "Bearer "}``.
+    Values of ``headers`` are strings, or secrets: ``{"secret": NAME, "prefix": "Bearer "}``.
     """
 
     def __init__(
@@ -186,7 +186,7 @@ class HTTPTask(OneShotTask):
 
 
 def now() -> datetime:
-    """Returns this machine's time, aware and in UTC: the original's ``nowutc``."""
+    """Returns this machine's time as an aware ``datetime`` in UTC, like Indico's ``nowutc``."""
     return datetime.now(UTC)
 
 
@@ -196,7 +196,7 @@ nowutc = now
 def _rule_text(frequency: Any, options: Mapping[str, Any]) -> tuple[str, Instant | None]:
     """Returns the RRULE of dateutil's arguments, and its dtstart.
 
-    ``frequency`` is one of dateutil's constants (``rrule.MINUTELY``), its name, or a text that is a rule already.
+    ``frequency`` is one of dateutil's constants (``rrule.MINUTELY``), its name, or a string that is a rule already.
     """
     names: Sequence[str] = ("YEARLY", "MONTHLY", "WEEKLY", "DAILY", "HOURLY", "MINUTELY", "SECONDLY")
     options = {key: value for key, value in options.items() if value is not None}
@@ -235,5 +235,5 @@ def _weekday(value: Any) -> str:
         return days[value]
     if isinstance(value, str):
         return value.upper()
-    # One of dateutil's: MO, FR(-1).
+    # The value is a weekday object of dateutil, such as MO or FR(-1).
     return f"{value.n:+d}{days[value.weekday]}" if value.n else days[value.weekday]

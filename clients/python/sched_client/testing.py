@@ -87,7 +87,7 @@ def capture(app: JobOwner, *, inline: bool = False) -> Iterator[Queue]:
 
 @contextmanager
 def node() -> Iterator[Client]:
-    """Runs an empty ``schednode dev``, and names it in the environment. An app that was given a client of its own does not use it."""
+    """Runs an empty ``schednode dev``, and points ``SCHED_ENDPOINT`` at it. An app that was given its own client does not use it."""
     program = shutil.which("schednode")
     if program is None:
         raise SchedError("schednode is not in the PATH; install sched")
@@ -114,7 +114,7 @@ def worker(target: str, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
 
 @contextmanager
 def _running(command: list[str], **options: Any) -> Iterator[subprocess.Popen[bytes]]:
-    # Otherwise each worker would start another, without end.
+    # A worker imports the application's module. If that import could start a worker, each worker would start another, without end.
     if getattr(vars(sys.modules["__main__"]).get("__spec__"), "name", "") == "sched_client.child":
         raise SchedError('a worker imports this module; start nodes and workers below `if __name__ == "__main__":`')
     with subprocess.Popen(command, stdin=subprocess.DEVNULL, **options) as process:

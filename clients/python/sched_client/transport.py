@@ -25,17 +25,17 @@ from .errors import Overloaded, Refused, SchedError, Unauthenticated, Unreachabl
 
 PORT_DEFAULT = 7400
 ENDPOINT_DEFAULT = f"127.0.0.1:{PORT_DEFAULT}"
-#: Time for one node before the next is asked, in seconds. A large request gets another second for each so many bytes.
+#: Timeout for one node, in seconds. A large request gets extra time, for an upload at this rate.
 NODE_TIMEOUT, BYTES_PER_SECOND = 2.0, 50_000
 #: First and longest pause after all nodes have failed.
 PAUSE_MIN, PAUSE_MAX = 0.05, 0.5
-#: Time for which a node that did not answer is not preferred, even if the others name it as their leader.
+#: Time for which a node that did not respond is not preferred, even if the others name it as their leader.
 AVOID_SECONDS = 30.0
 #: Idle connections for each node: enough for the threads of a web server.
 IDLE_MAX = 32
-#: Half of the ten minutes that nodes accept, so that this machine's clock may be wrong in either direction.
+#: Lifetime of an idempotency key: half of the ten minutes that nodes accept, so that this clock may be wrong in either direction.
 KEY_LIFETIME_MS = 5 * 60 * 1000
-#: The retry budget: its size, its refill in a second, and its refill by an answer. A token pays for one more round of all nodes.
+#: Size of the retry budget, and the tokens added each second and by each success. A token pays for one more round of all nodes.
 TOKENS_MAX, TOKENS_PER_SECOND, TOKENS_PER_ANSWER = 32.0, 4.0, 2.0
 #: The breaker closes by itself this long after a failed probe, because a host may freeze the thread that probes.
 BREAKER_SECONDS = 10.0
@@ -46,7 +46,7 @@ PROBING_SECONDS = 300.0
 
 
 class RetryBudget:
-    """A token bucket. Threads can race for a token, which costs a request too many."""
+    """A token bucket without a lock. If two threads race for a token, the only harm is one extra request."""
 
     def __init__(self) -> None:
         self._tokens, self._refilled_at = TOKENS_MAX, time.monotonic()
@@ -88,7 +88,7 @@ class Transport:
     ) -> Any:
         """Asks one node after the other, for ``deadline`` seconds.
 
-        ``wait`` is the time for which a node holds the answer back. ``check`` raises a refusal that is part of a successful answer.
+        ``wait`` is the time for which a node holds the response back. ``check`` raises a rejection that is part of a successful response.
         """
         self._requested_at = time.monotonic()
         if self._requested_at < self._broken_until and self._process == os.getpid():
@@ -108,7 +108,7 @@ class Transport:
                 threading.Thread(target=self._probe, name="sched-probe", daemon=True).start()
 
     def _probe(self) -> None:
-        """Asks one node after the other. Any good answer closes the breaker."""
+        """Asks one node after the other. Any good response closes the breaker."""
         while time.monotonic() < min(self._broken_until, self._requested_at + PROBING_SECONDS):
             self._broken_until = time.monotonic() + BREAKER_SECONDS
             time.sleep(PROBE_PAUSE_MAX * random.uniform(0.5, 1))
@@ -157,13 +157,13 @@ class Transport:
                     break
 
     def send(self, address: str, method: str, path: str, body: bytes, timeout: float, key: str = "") -> Any:
-        """Asks one node once. Returns the answer's JSON, or else its text."""
+        """Asks one node once. Returns the response's JSON, or else its text."""
         connection, sent_at = None, time.monotonic()
         try:
             connection = self._take_connection(address, min(timeout, 2 * NODE_TIMEOUT))
             response, content = connection.exchange(method, path, body, key, timeout)
         except (OSError, http.client.HTTPException, Untrusted) as error:
-            # If the node has answered others meanwhile, only this connection is bad. New ones would cost more than the request.
+            # If the node has responded to others meanwhile, only this connection is bad. Keep the rest, because handshakes are expensive.
             if self._answered_at[address] < sent_at:
                 self._avoid_until[address] = time.monotonic() + AVOID_SECONDS
                 self._idle[address].clear()

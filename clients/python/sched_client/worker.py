@@ -26,21 +26,21 @@ from .transport import PAUSE_MIN
 
 #: Interval between checks of the attempts' limits, in seconds.
 TICK = 0.1
-#: Time for an answer. A node holds a request for 2 s, or 1 s if the worker has attempts. Their lease leaves time for two more nodes.
+#: Timeouts of a poll. A node holds it for 2 s, or 1 s if the worker has attempts. Their lease leaves time to try two more nodes.
 POLL_TIMEOUT_IDLE, POLL_TIMEOUT_BUSY = 3.5, 2.2
-#: Longest pause after all nodes have failed. It is a fifth of the time in which a new leader expects its workers.
+#: Longest pause after all nodes have failed. It is a fifth of a new leader's grace period for workers.
 POLL_PAUSE_MAX = 2.0
-#: Time in which short jobs can end before the next request, so that it has their results and is not replaced at once.
+#: How long to wait for new jobs to end before the next poll, so that the results of short jobs share that request.
 LINGER = 0.002
-#: The default prefetch is what the worker has done in this time, rounded down to a step. Each change costs a commit.
+#: The default prefetch is the number of jobs done in this window. It is rounded down to a step, as each change costs a commit.
 PREFETCH_WINDOW, PREFETCH_STEPS = 0.25, (0, 16, 64, 256)
-#: Results and output in one request. It leaves room below the nodes' 4 MiB, and a slow link can send it in time.
+#: Maximum size of results and output in one request. It is well below the nodes' 4 MiB, and a slow link can send it in time.
 REPORT_BYTES_MAX = 1024 * 1024
-#: Time to deliver the last results at a shutdown. After the default lease, their runs have moved.
+#: Timeout for delivering the last results at a shutdown. It equals the default lease, after which the runs go to other workers.
 DELIVERY_TIMEOUT = 10.0
-#: Time without contact before the first warning, which is more than an election takes, and between further ones.
+#: Time without contact before the first warning, and interval of further warnings. An election is too short to cause one.
 WARNING_DELAY, WARNING_INTERVAL = 3.0, 30.0
-#: Interval between requests for the periodic jobs, and the one until they are applied.
+#: Intervals at which the periodic jobs are sent: after the cluster has applied them, and before.
 PERIODIC_INTERVAL, PERIODIC_RETRY = 60.0, 2.0
 
 
@@ -59,7 +59,7 @@ class Settings:
 
 
 class Worker:
-    """Runs on one event loop. Only requests use other threads."""
+    """A worker's main loop. It runs on one event loop, and only its requests use other threads."""
 
     _client: Client
     _identity: dict[str, Any]
@@ -88,7 +88,7 @@ class Worker:
             if self._settings.prefetch is None:
                 helpers.append(group.create_task(self._adapt_prefetch()))
             await self._drain_on_error(self._serve())
-            # Attempts remain only if the cluster has refused the worker, or cannot be reached.
+            # Attempts remain only if the cluster has rejected the worker, or cannot be reached.
             self._stop_at = now()
             if not self._pool.is_idle:
                 self._idle.clear()
@@ -150,7 +150,7 @@ class Worker:
         log.warning("results that the cluster has not recorded: %d; their jobs may run again", len(self._pool.held))
 
     async def _poll(self, address: str, is_leaving: bool, failures: int) -> None:
-        """Sends one request, and applies its answer unless there is news first."""
+        """Sends one poll, and applies its response. A waiting poll is abandoned if an attempt ends or a shutdown begins."""
         request = self._build_request(is_leaving)
         is_urgent = failures > 0 or not self._connected.is_set()
         # After three failures the cluster may only be slow, and a request that is given up adds to its load.
@@ -158,7 +158,7 @@ class Worker:
         path = "/v1/poll?wait=0s" if is_urgent else "/v1/poll"
         self._news, sent_at = asyncio.Future(), now()
         answer = _in_thread(partial(self._client._transport.send, address, "POST", path, to_json(request), timeout))
-        # A request with results is answered after one commit, and the next results gather meanwhile.
+        # Never abandon a poll that carries results: its response takes only one commit, and further results gather meanwhile.
         if not (request["ended"] or is_leaving or is_urgent):
             await _first_of(answer, self._news)
             if answer.cancel():
@@ -197,7 +197,7 @@ class Worker:
         for start in answer["start"]:
             pool.add(start)
         for id in answer["stop"]:
-            # An unknown attempt is refused like one that waits.
+            # Add the attempt in case it is unknown, so that `stop` reports it as refused.
             pool.add({"attempt": id})
             pool.stop(pool.held[id], "the cluster has asked for its end")
         for id in answer["recorded"]:
@@ -296,7 +296,7 @@ async def _first_of(*futures: asyncio.Future[Any]) -> None:
 
 
 def _in_thread(request: Callable[[], Any]) -> asyncio.Future[Any]:
-    """Makes a request in a thread. Unlike one of a pool, it does not delay the exit when the request is abandoned."""
+    """Makes a request in a daemon thread. With a thread pool, an abandoned request would delay the exit."""
     future = Future[Any]()
     future.set_running_or_notify_cancel()
 
