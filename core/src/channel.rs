@@ -8,7 +8,7 @@ use crate::codec::Kind;
 use crate::config::Config;
 use crate::error::StorageFault;
 use crate::limits::{CHANNELS_MAX, RECEIVERS_MAX};
-use crate::tables::{Key, Table, View, decode_record, read_record};
+use crate::tables::{Key, Table, View, decode_record, keys, read_record};
 use crate::text::truncate_for_message;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -111,7 +111,7 @@ impl Channel {
     /// # Errors
     /// The tables cannot be read.
     pub fn read_all(view: &impl View) -> Result<Vec<Self>, StorageFault> {
-        let (from, to) = Key::channels_range();
+        let (from, to) = keys::Channel::all();
         let pairs = view.scan(Table::Notices, &from, &to, CHANNELS_MAX)?;
         pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, Kind::Channel, value)).collect()
     }

@@ -23,8 +23,7 @@ use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready,
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, Session};
 use crate::tables::{
-    Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_absent_of_token, decode_calendar,
-    decode_minute, decode_record, decode_run, decode_session, decode_start_log, decode_task, decode_u64, read_record,
+    Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_record, decode_run, keys, read_record,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +65,7 @@ pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
 fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
     let (mut counts, mut findings) = (ProblemKind::ALL.map(|_| 0), Vec::new());
-    for Problem { id, report, .. } in Problem::scan(view, Key::all_problems_range(), usize::MAX)? {
+    for Problem { id, report, .. } in Problem::scan(view, keys::Problem::all(), usize::MAX)? {
         counts[id.kind as usize] += 1;
         if let (ProblemKind::Failing | ProblemKind::Missed, Some(task)) = (id.kind, report.task) {
             let status: Option<TaskStatus> = read_record(view, &Key::Status(task), Kind::TaskStatus)?;
@@ -199,7 +198,7 @@ fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
         let claimed = expected.get(&table).unwrap_or(&empty);
         for key in state.index(table).difference(claimed) {
             // Other invariants cover the rest of this table.
-            if table == Table::Groups && !Key::is_blocked(key) {
+            if table == Table::Groups && keys::Blocked::decode(key).is_none() {
                 continue;
             }
             findings.push(format!("table {} has entry {key:02x?}, which belongs to no record", table.name()));
@@ -381,7 +380,7 @@ fn retention_reaches_every_ended_run(state: &State, findings: &mut Vec<String>) 
 
 /// Each record of outcomes belongs to a task, which counts it.
 fn tasks_count_their_outcome_records(state: &State, findings: &mut Vec<String>) {
-    let owners = state.index(Table::Outcomes).iter().map(|key| key.get(..8).and_then(decode_task));
+    let owners = state.index(Table::Outcomes).iter().map(|key| keys::Outcomes::decode(key).map(|(task, ..)| task));
     let counted = |(id, status): (&TaskId, &TaskStatus)| vec![Some(*id); status.outcome_records as usize];
     if !owners.eq(state.statuses.iter().flat_map(counted)) {
         findings.push("the records of outcomes differ from the counters of the tasks".to_owned());
@@ -462,7 +461,7 @@ fn tokens_list_their_absent_workers(state: &State, findings: &mut Vec<String>) {
     };
     let expected: BTreeSet<Vec<u8>> = state.absent.values().filter_map(entry).collect();
     let listed = state.index(Table::Sessions).iter();
-    if !listed.filter(|key| decode_absent_of_token(key).is_some()).eq(&expected) {
+    if !listed.filter(|key| keys::AbsentOfToken::decode(key).is_some()).eq(&expected) {
         findings.push("the index of absent workers by token differs from their records".to_owned());
     }
 }
@@ -535,7 +534,7 @@ fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
 
 /// Each start log is in the index of expiries, once.
 fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
-    let (from, to) = Key::start_log_expiries_range_until(crate::Timestamp::MAX);
+    let (from, to) = keys::StartLogExpiry::all();
     let expected: BTreeSet<_> = state.start_logs.values().collect();
     if !state.index(Table::Groups).range(from..to).eq(expected) {
         findings.push("the expiries of start logs differ from the logs".to_owned());
@@ -578,7 +577,7 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
             }
         }
     }
-    let (from, to) = Key::all_dependents_range();
+    let (from, to) = keys::Dependent::all();
     if !state.index(Table::Groups).range(from..to).eq(&expected) {
         findings.push("the index of waiting tasks differs from the tasks".to_owned());
     }
@@ -605,7 +604,7 @@ fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String
             findings.push(format!("run {id} is {:?} with needs {:?}", run.state, run.needs));
         }
     }
-    let (from, to) = Key::need_indexes_range();
+    let (from, to) = (keys::NeededBy::all().0, keys::Need::all().1);
     if !state.index(Table::Groups).range(from..to).eq(&expected) {
         findings.push("the indexes of needs differ from tasks and runs".to_owned());
     }
@@ -620,7 +619,7 @@ fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
             findings.push(format!("task {id} has ended, but still has runs to follow"));
         }
     }
-    let (from, to) = Key::all_followed_range();
+    let (from, to) = keys::Followed::all();
     if !state.index(Table::Groups).range(from..to).eq(&expected) {
         findings.push("the runs to follow differ from the lists of the tasks".to_owned());
     }
@@ -638,7 +637,7 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
             }
         }
     }
-    let (from, to) = Key::all_calendar_uses_range();
+    let (from, to) = keys::CalendarUse::all();
     if !state.index(Table::Calendars).range(from..to).eq(&uses) {
         findings.push("the index of calendar users differs from the tasks".to_owned());
     }
@@ -666,7 +665,7 @@ fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
 
 /// Calendars with a source have a source status, and others have none.
 fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
-    let (from, to) = Key::source_statuses_range();
+    let (from, to) = keys::SourceStatus::all();
     if !state.index(Table::Calendars).range(from..to).eq(&state.sources) {
         findings.push("the records of readings differ from the calendars with a source".to_owned());
     }
@@ -730,38 +729,38 @@ impl State {
     fn put(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageFault> {
         let at = RecordLocation { table, key };
         match table {
-            Table::Tasks => at.insert(&mut self.tasks, decode_task, Kind::Task, value)?,
-            Table::Status => at.insert(&mut self.statuses, decode_task, Kind::TaskStatus, value)?,
+            Table::Tasks => at.insert(&mut self.tasks, keys::Task::decode, Kind::Task, value)?,
+            Table::Status => at.insert(&mut self.statuses, keys::Task::decode, Kind::TaskStatus, value)?,
             Table::Runs => at.insert(&mut self.runs, decode_run, Kind::Run, value)?,
-            Table::Spool => at.insert(&mut self.spool, decode_u64, Kind::SpoolOp, value)?,
-            Table::Sessions if decode_session(key).is_some() => {
-                at.insert(&mut self.sessions, decode_session, Kind::Session, value)?;
+            Table::Spool => at.insert(&mut self.spool, keys::Spool::decode, Kind::SpoolOp, value)?,
+            Table::Sessions if keys::Session::decode(key).is_some() => {
+                at.insert(&mut self.sessions, keys::Session::decode, Kind::Session, value)?;
             }
-            Table::Sessions if is_in_key_range(key, Key::absent_workers_range()) => {
+            Table::Sessions if is_in_key_range(key, keys::Absent::all()) => {
                 let absent = decode_record(table, key, Kind::Absent, value)?;
                 self.absent.insert(key.to_vec(), absent);
             }
-            Table::Groups if is_in_key_range(key, Key::groups_range(None)) => {
+            Table::Groups if is_in_key_range(key, keys::Group::all()) => {
                 let room = decode_record(table, key, Kind::GroupCapacity, value)?;
                 self.groups.insert(key.to_vec(), room);
             }
-            Table::Groups if is_in_key_range(key, Key::queues_range(None)) => {
+            Table::Groups if is_in_key_range(key, keys::Queue::all()) => {
                 let counts = decode_record(table, key, Kind::QueueCounts, value)?;
                 self.queues.insert(key.to_vec(), counts);
             }
-            Table::Groups if is_in_key_range(key, Key::unique_tasks_range()) => {
+            Table::Groups if is_in_key_range(key, keys::UniqueTasks::all()) => {
                 let tasks = decode_record(table, key, Kind::UniqueTasks, value)?;
                 self.unique_tasks.insert(key.to_vec(), tasks);
             }
             Table::Groups => {
-                if let Some((namespace, group)) = decode_start_log(key) {
+                if let Some((namespace, group)) = keys::StartLog::decode(key) {
                     let log: StartLog = decode_record(table, key, Kind::StartLog, value)?;
                     let expiry = Key::StartLogExpiry(log.expires_at(), namespace, group);
                     self.start_logs.insert(key.to_vec(), expiry.encode());
                 }
             }
             Table::Calendars => {
-                if let Some((namespace, name)) = decode_calendar(key) {
+                if let Some((namespace, name)) = keys::Calendar::decode(key) {
                     let calendar: Calendar = decode_record(table, key, Kind::Calendar, value)?;
                     let status = Key::SourceStatus(namespace, name).encode();
                     if calendar.spec.source.is_some() {
@@ -770,17 +769,17 @@ impl State {
                         self.sources.remove(&status);
                     }
                     self.calendars.insert((namespace.to_owned(), name.to_owned()));
-                } else if is_in_key_range(key, Key::calendar_counts_range()) {
+                } else if is_in_key_range(key, keys::CalendarCount::all()) {
                     let count = decode_record(table, key, Kind::CalendarCount, value)?;
                     self.calendar_counts.insert(key.to_vec(), count);
-                } else if is_in_key_range(key, Key::source_statuses_range()) {
+                } else if is_in_key_range(key, keys::SourceStatus::all()) {
                     let _: SourceStatus = decode_record(table, key, Kind::SourceStatus, value)?;
                 }
             }
             Table::Outcomes => drop(decode_record::<OutcomeRecord>(table, key, Kind::Outcomes, value)?),
             Table::Access => self.access.put(&at, value)?,
             Table::Meta if key == Key::Meta.encode() => self.meta = decode_record(table, key, Kind::Meta, value)?,
-            Table::Meta if decode_minute(key).is_some() => {
+            Table::Meta if keys::Minute::decode(key).is_some() => {
                 let _: MinuteTotals = decode_record(table, key, Kind::Minute, value)?;
             }
             _ => {}
@@ -794,11 +793,13 @@ impl State {
     fn delete(&mut self, table: Table, key: &[u8]) -> Result<(), StorageFault> {
         let at = RecordLocation { table, key };
         match table {
-            Table::Tasks => at.remove(&mut self.tasks, decode_task)?,
-            Table::Status => at.remove(&mut self.statuses, decode_task)?,
+            Table::Tasks => at.remove(&mut self.tasks, keys::Task::decode)?,
+            Table::Status => at.remove(&mut self.statuses, keys::Task::decode)?,
             Table::Runs => at.remove(&mut self.runs, decode_run)?,
-            Table::Spool => at.remove(&mut self.spool, decode_u64)?,
-            Table::Sessions if decode_session(key).is_some() => at.remove(&mut self.sessions, decode_session)?,
+            Table::Spool => at.remove(&mut self.spool, keys::Spool::decode)?,
+            Table::Sessions if keys::Session::decode(key).is_some() => {
+                at.remove(&mut self.sessions, keys::Session::decode)?
+            }
             Table::Sessions => drop(self.absent.remove(key)),
             Table::Groups => {
                 self.groups.remove(key);
@@ -807,7 +808,7 @@ impl State {
                 self.unique_tasks.remove(key);
             }
             Table::Calendars => {
-                if let Some((namespace, name)) = decode_calendar(key) {
+                if let Some((namespace, name)) = keys::Calendar::decode(key) {
                     self.calendars.remove(&(namespace.to_owned(), name.to_owned()));
                     self.sources.remove(&Key::SourceStatus(namespace, name).encode());
                 }
@@ -846,8 +847,8 @@ struct RecordLocation<'a> {
     key: &'a [u8],
 }
 
-impl RecordLocation<'_> {
-    fn decode<K>(&self, decode: fn(&[u8]) -> Option<K>) -> Result<K, StorageFault> {
+impl<'a> RecordLocation<'a> {
+    fn decode<K>(&self, decode: fn(&'a [u8]) -> Option<K>) -> Result<K, StorageFault> {
         decode(self.key)
             .ok_or_else(|| StorageFault::Inconsistent(format!("invalid key in table {}", self.table.name())))
     }
@@ -855,7 +856,7 @@ impl RecordLocation<'_> {
     fn insert<K: Ord, T: serde::de::DeserializeOwned>(
         &self,
         into: &mut BTreeMap<K, T>,
-        decode: fn(&[u8]) -> Option<K>,
+        decode: fn(&'a [u8]) -> Option<K>,
         kind: Kind,
         value: &[u8],
     ) -> Result<(), StorageFault> {
@@ -864,7 +865,11 @@ impl RecordLocation<'_> {
         Ok(())
     }
 
-    fn remove<K: Ord, T>(&self, from: &mut BTreeMap<K, T>, decode: fn(&[u8]) -> Option<K>) -> Result<(), StorageFault> {
+    fn remove<K: Ord, T>(
+        &self,
+        from: &mut BTreeMap<K, T>,
+        decode: fn(&'a [u8]) -> Option<K>,
+    ) -> Result<(), StorageFault> {
         from.remove(&self.decode(decode)?);
         Ok(())
     }

@@ -16,7 +16,7 @@ use crate::run::{AttemptEnd, Run, RunOrigin, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 use crate::tables::{
-    GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_session, decode_u64, read_record,
+    GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_trailing_number, keys, read_record,
 };
 use crate::task::{NextRun, OverlapPolicy, RunOutcome, ScheduleKind, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
@@ -269,7 +269,7 @@ fn explain_history(
     status: &TaskStatus,
     lines: &mut Vec<String>,
 ) -> Result<(), StorageFault> {
-    let (from, to) = Key::ledger_range(id, 0);
+    let (from, to) = keys::Ledger::with(id).all();
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_ITEMS_MAX)? {
         let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
         lines.push(explain_ledger_line(line.fact));
@@ -314,9 +314,9 @@ fn explain_ledger_line(fact: LedgerLineContent) -> String {
 /// Returns the newest run that has ended or was lost, unless it finished, or is among the live ones.
 fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Option<RunId>, StorageFault> {
     let newest = |outcome| -> Result<Option<u64>, StorageFault> {
-        let (from, to) = Key::task_ended_runs_range(id, outcome);
+        let (from, to) = keys::EndedOfTask::with(id).with(outcome).all();
         let last = view.scan_back(Table::Ended, &from, &to, 1)?.pop();
-        Ok(last.and_then(|(key, _)| decode_u64(key.get(10..)?)))
+        Ok(last.and_then(|(key, _)| decode_trailing_number(&key)))
     };
     let lost = status.lost.last().copied().filter(|number| !status.live.contains(number));
     let failed = newest(RunOutcome::Failed)?.max(lost);
@@ -526,7 +526,7 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
             drained.push(session.worker.as_str());
             continue;
         }
-        let (from, to) = Key::session_runs_range(*id);
+        let (from, to) = keys::Running::with(*id).all();
         let slots = usize::try_from(session.slots).unwrap_or(usize::MAX);
         free += u32::from(!session.closing && view.scan(Table::Running, &from, &to, slots)?.len() < slots);
     }
@@ -579,10 +579,10 @@ pub fn describe_worker_requirements(run: &Run) -> String {
 }
 
 fn load_sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, StorageFault> {
-    let (from, to) = Key::sessions_range();
+    let (from, to) = keys::Session::all();
     let mut found = Vec::new();
     for (key, value) in view.scan(Table::Sessions, &from, &to, WORKERS_MAX)? {
-        if let Some(id) = decode_session(&key) {
+        if let Some(id) = keys::Session::decode(&key) {
             found.push((id, decode_record(Table::Sessions, &key, Kind::Session, &value)?));
         }
     }
@@ -606,7 +606,7 @@ fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFau
             ),
         });
     }
-    let (from, to) = Key::blocked_runs_range(&run.namespace, &group.name);
+    let (from, to) = keys::Blocked::with(&run.namespace).with(&group.name).all();
     let first = view.scan(Table::Groups, &from, &to, 1)?.pop();
     let behind = match first.and_then(|(key, _)| crate::tables::decode_run(&key)) {
         Some(first) if room.taken < u64::from(group.limit) => {

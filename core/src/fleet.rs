@@ -8,7 +8,7 @@ use crate::plan::WorkerRequirements;
 use crate::reason::{AbsenceKind, WorkerAbsence};
 use crate::run::Run;
 use crate::session::{AbsentWorker, DrainedWorker, Session};
-use crate::tables::{Key, Table, View, decode_record, decode_session, read_record};
+use crate::tables::{Key, Table, View, decode_record, keys, read_record};
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
 
@@ -59,7 +59,7 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
 /// # Errors
 /// When the tables cannot be read.
 pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFault> {
-    let (from, to) = Key::absent_workers_range();
+    let (from, to) = keys::Absent::all();
     let pairs = view.scan(Table::Sessions, &from, &to, WORKERS_READ_MAX)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Absent, value);
     pairs.iter().map(decode).collect()
@@ -71,11 +71,11 @@ pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFaul
 /// When the tables cannot be read.
 pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>, StorageFault> {
     let mut known: Vec<Session> = absent_workers(view)?.into_iter().map(|absent| absent.session).collect();
-    let (from, to) = Key::sessions_range();
+    let (from, to) = keys::Session::all();
     for (key, value) in view.scan(Table::Sessions, &from, &to, WORKERS_READ_MAX)? {
         let session: Session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
         let newest: Option<SessionId> = read_record(view, &Key::Worker(&session.worker), Kind::WorkerEntry)?;
-        if newest == decode_session(&key) && (!session.closing || session.is_remembered()) {
+        if newest == keys::Session::decode(&key) && (!session.closing || session.is_remembered()) {
             known.push(session);
         }
     }

@@ -17,7 +17,7 @@ use crate::reason::{NeedProgress, NeedSummary};
 use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
-use crate::tables::{Key, View, decode_ended_run_key, decode_run, decode_trailing_task_id, read_record};
+use crate::tables::{Key, View, decode_run, decode_trailing_task_id, keys, read_record};
 use crate::task::{
     NextRun, OccurrenceOutcome, ScheduleKind, Task, TaskState, TaskStatus, catch_panic, compile_schedule,
 };
@@ -176,7 +176,7 @@ fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> 
     let mut ids = Vec::new();
     for (first, last) in Key::runs_at_bounds(need.task, at) {
         for (key, _) in view.scan_back(first.table(), &first.encode(), &last.encode(), RUNS_PER_INSTANT_MAX)? {
-            ids.extend(decode_ended_run_key(&key).map(|(_, id)| id).or(decode_run(&key)));
+            ids.extend(keys::Ended::decode(&key).map(|(_, _, id, _)| id).or(decode_run(&key)));
         }
     }
     ids.sort_unstable();

@@ -10,7 +10,7 @@
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::TaskId;
-use crate::tables::{Key, Pair, Table, View, decode_outcomes_key, decode_record, read_record};
+use crate::tables::{Key, Pair, Table, View, decode_record, keys, read_record};
 use crate::task::OccurrenceOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -100,7 +100,8 @@ impl OutcomeRecord {
 }
 
 fn decode((key, value): &Pair) -> Result<(Timestamp, OutcomeRecord), StorageFault> {
-    let until = decode_outcomes_key(key).ok_or_else(|| StorageFault::Inconsistent("invalid key of outcomes".into()))?;
+    let (_, _, until) =
+        keys::Outcomes::decode(key).ok_or_else(|| StorageFault::Inconsistent("invalid key of outcomes".into()))?;
     Ok((until, decode_record(Table::Outcomes, key, Kind::Outcomes, value)?))
 }
 

@@ -18,7 +18,7 @@ use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 use sched_core::problem::{Problem, ProblemKind};
-use sched_core::tables::Key;
+use sched_core::tables::keys;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -176,7 +176,7 @@ fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     for (kind, count) in ProblemKind::ALL.into_iter().zip(state::read_counters_and_flags(&view).or_stop().problems) {
         let label = ("kind", kind.as_str().to_owned());
         for Problem { id, report, since, .. } in
-            Problem::scan(&view, Key::problems_range(kind as u8, None), PROBLEM_SERIES_MAX).or_stop()
+            Problem::scan(&view, keys::Problem::with(kind as u8).all(), PROBLEM_SERIES_MAX).or_stop()
         {
             let labels = vec![
                 label.clone(),

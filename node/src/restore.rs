@@ -13,7 +13,7 @@ use sched_core::codec::{self, DecodeError, Kind};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin, Entry, Reply};
 use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::RECORD_BYTES_MAX;
-use sched_core::tables::{Key, StagedView, Table, View, decode_access_token};
+use sched_core::tables::{self, StagedView, Table, View};
 use sched_core::{NodeId, StorageFault, Timestamp};
 use sched_storage::{
     AppliedState, DataDir, LogPosition, Manifest, ManifestFile, RaftGroupStorage, Storage, StorageError,
@@ -184,9 +184,9 @@ fn end_sessions(group: &RaftGroupStorage, message: String) -> Result<(), Restore
 
 fn revoke_all_tokens(group: &RaftGroupStorage) -> Result<(), RestoreError> {
     let mut tables = OfflineTables::new(group)?;
-    let (from, to) = Key::access_tokens_range(0);
+    let (from, to) = tables::keys::AccessToken::all();
     let tokens = group.state.view().scan(Table::Access, &from, &to, usize::MAX)?;
-    for id in tokens.iter().filter_map(|(key, _)| decode_access_token(key)) {
+    for id in tokens.iter().filter_map(|(key, _)| tables::keys::AccessToken::decode(key)) {
         tables.apply(Command::Access(Box::new(AccessChange::RevokeToken { id })))?;
     }
     Ok(())

@@ -10,9 +10,7 @@ use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MA
 use sched_core::run::Run;
 use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{
-    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_access_token, decode_key_count, decode_namespace,
-    decode_provider, decode_ready_list_key, decode_record, decode_run, decode_session, decode_source_status,
-    read_record,
+    Key, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_run, keys, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 use std::collections::{BTreeMap, BTreeSet};
@@ -43,9 +41,10 @@ pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessTok
 
 /// Returns all identity providers by name.
 pub(crate) fn providers(view: &impl View) -> Result<BTreeMap<String, Provider>, StorageFault> {
-    let (from, to) = Key::providers_range();
+    let (from, to) = keys::Provider::all();
     let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
-        let name = decode_provider(&key).ok_or_else(|| StorageFault::Inconsistent("key of a provider".into()))?;
+        let name =
+            keys::Provider::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of a provider".into()))?;
         Ok((name.to_owned(), decode_record(Table::Access, &key, Kind::Provider, &value)?))
     };
     view.scan(Table::Access, &from, &to, PROVIDERS_MAX)?.into_iter().map(decode).collect()
@@ -59,13 +58,13 @@ pub(crate) fn client_secret(view: &impl View, provider: &str) -> Result<Option<S
 /// Describes the newest tokens that can be used, one in each line. A last line counts those that were not read.
 pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, StorageFault> {
     let meta = read_counters_and_flags(view)?;
-    let (from, to) = Key::access_tokens_range(0);
+    let (from, to) = keys::AccessToken::all();
     let pairs = view.scan_back(Table::Access, &from, &to, DESCRIBED_TOKENS_MAX)?;
     let mut lines = Vec::new();
     for (key, value) in &pairs {
         let token: AccessToken = decode_record(Table::Access, key, Kind::AccessToken, value)?;
         if !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0) {
-            let (id, role) = (decode_access_token(key).unwrap_or_default(), token.rights.role);
+            let (id, role) = (keys::AccessToken::decode(key).unwrap_or_default(), token.rights.role);
             let AccessToken { name, by, created_at, .. } = token;
             lines.push(format!("token {id} {name:?} ({role}), created by {by} at {created_at}"));
         }
@@ -152,11 +151,11 @@ pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<Ta
 
 /// Returns all live sessions, one per worker.
 pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, StorageFault> {
-    let (from, to) = Key::sessions_range();
+    let (from, to) = keys::Session::all();
     let mut found = Vec::new();
     for (key, value) in view.scan(Table::Sessions, &from, &to, SCANNED_RECORDS_MAX)? {
         let session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
-        let id = decode_session(&key).ok_or_else(|| StorageFault::Inconsistent("key of a session".into()))?;
+        let id = keys::Session::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of a session".into()))?;
         found.push((id, session));
     }
     Ok(found)
@@ -167,7 +166,7 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
     let (mut found, mut from) = (Vec::new(), Vec::new());
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
         let first =
-            decode_ready_list_key(&key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))?;
+            keys::Ready::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))?;
         from = Key::end_of_ready_runs_with_priority(first);
         found.push(first);
     }
@@ -178,7 +177,7 @@ pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, 
 pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFault> {
     let mut runs = Vec::new();
     for (table, (mut from, to)) in
-        [(Table::Ready, (Vec::new(), END_KEY.to_vec())), (Table::Groups, Key::all_blocked_runs_range())]
+        [(Table::Ready, (Vec::new(), END_KEY.to_vec())), (Table::Groups, keys::Blocked::all())]
     {
         for _ in 0..FIRST_RUNS_MAX {
             let Some((key, _)) = view.scan(table, &from, &to, 1)?.pop() else {
@@ -193,12 +192,12 @@ pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFa
 
 /// Returns the namespaces and names of all calendars with a source, and the status of their readings.
 pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, StorageFault> {
-    let (from, to) = Key::source_statuses_range();
+    let (from, to) = keys::SourceStatus::all();
     let most = usize::try_from(CALENDARS_TOTAL_MAX).unwrap_or(usize::MAX);
     let pairs = view.scan(Table::Calendars, &from, &to, most)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
         let (namespace, name) =
-            decode_source_status(key).ok_or_else(|| StorageFault::Inconsistent("key of a source".into()))?;
+            keys::SourceStatus::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a source".into()))?;
         let status: SourceStatus = decode_record(Table::Calendars, key, Kind::SourceStatus, value)?;
         Ok((namespace.to_owned(), name.to_owned(), status))
     };
@@ -207,29 +206,29 @@ pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, 
 
 /// Returns namespaces with the numbers of their callers' request keys, by name. Reads as many namespaces as may have rules.
 pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>, StorageFault> {
-    let (from, to) = Key::request_key_counts_range();
+    let (from, to) = keys::KeyCount::all();
     let mut counts = Vec::new();
     for (key, value) in view.scan(Table::Requests, &from, &to, NAMESPACES_MAX as usize)? {
         let count = decode_record(Table::Requests, &key, Kind::KeyCount, &value)?;
-        counts.extend(decode_key_count(&key).map(|namespace| (namespace.to_owned(), count)));
+        counts.extend(keys::KeyCount::decode(&key).map(|namespace| (namespace.to_owned(), count)));
     }
     Ok(counts)
 }
 
 /// Returns the namespaces that have rules of their own, each with its limit of running runs.
 pub(crate) fn running_limits(view: &impl View) -> Result<Vec<(String, Option<u64>)>, StorageFault> {
-    let (from, to) = Key::namespaces_range();
+    let (from, to) = keys::Namespace::all();
     let mut limits = Vec::new();
     for (key, value) in view.scan(Table::Access, &from, &to, NAMESPACES_MAX as usize)? {
         let record: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value)?;
-        limits.extend(decode_namespace(&key).map(|name| (name.to_owned(), record.rules.running_max)));
+        limits.extend(keys::Namespace::decode(&key).map(|name| (name.to_owned(), record.rules.running_max)));
     }
     Ok(limits)
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.
 pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, StorageFault> {
-    let (from, to) = Key::drained_workers_range();
+    let (from, to) = keys::Drained::all();
     let pairs = view.scan(Table::Sessions, &from, &to, DRAINED_WORKERS_MAX)?;
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Drained, value);
     pairs.iter().map(decode).collect()
@@ -241,7 +240,7 @@ pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>,
 
 /// Returns the runs that a session holds, at most one per slot.
 pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, StorageFault> {
-    let (from, to) = Key::session_runs_range(session);
+    let (from, to) = keys::Running::with(session).all();
     let pairs = view.scan(Table::Running, &from, &to, SCANNED_RECORDS_MAX)?;
     pairs.iter().map(|(key, _)| decode_run_id(key)).collect()
 }

@@ -14,7 +14,7 @@ use crate::needs::needing_tasks;
 use crate::reason::NoRunReason;
 use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::tables::{Key, Table, View, decode_trailing_task_id};
+use crate::tables::{Key, Table, View, decode_trailing_task_id, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 impl<V: View> ApplyContext<'_, V> {
@@ -150,7 +150,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Returns the tasks that are listed under a parent.
     fn dependents(&self, parent: TaskId) -> Result<Vec<TaskId>, StorageFault> {
-        let (from, to) = Key::dependents_range(parent);
+        let (from, to) = keys::Dependent::with(parent).all();
         let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
         let keys = self.staged.scan(Table::Groups, &from, &to, most)?;
         let ids: Option<Vec<TaskId>> = keys.iter().map(|(key, _)| decode_trailing_task_id(key)).collect();

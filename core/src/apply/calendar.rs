@@ -7,7 +7,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::schedule::Bounds;
-use crate::tables::{Key, Table, View, decode_trailing_task_id};
+use crate::tables::{Key, Table, View, decode_trailing_task_id, keys};
 
 pub(super) fn set<V: View>(
     ctx: &mut ApplyContext<'_, V>,
@@ -91,7 +91,7 @@ fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Opt
 }
 
 fn require_unused<V: View>(ctx: &ApplyContext<'_, V>, namespace: &str, name: &str) -> Result<(), HandlerError> {
-    let (from, to) = Key::calendar_uses_range(namespace, name);
+    let (from, to) = keys::CalendarUse::with(namespace).with(name).all();
     let most = limits::CALENDAR_USERS_NAMED_MAX;
     let users = ctx.staged.scan(Table::Calendars, &from, &to, most + 1)?;
     if users.is_empty() {

@@ -12,7 +12,7 @@ use crate::plan::WorkerRequirements;
 use crate::run::WaitReason::{Absent, Blocked, Needing, Paused, Ready, Successor};
 use crate::run::{Run, RunState};
 use crate::session::Session;
-use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run};
+use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run, keys};
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -52,7 +52,7 @@ impl<V: View> ApplyContext<'_, V> {
         if !run.is_selective_in_group() {
             return Ok(false);
         }
-        let ((from, to), demands) = (Key::sessions_range(), WorkerRequirements::from_run(run));
+        let ((from, to), demands) = (keys::Session::all(), WorkerRequirements::from_run(run));
         let sessions = self.staged.scan(Table::Sessions, &from, &to, limits::GROUP_WORKER_SEARCH_MAX)?;
         for (key, value) in &sessions {
             let session: Session = decode_record(Table::Sessions, key, Kind::Session, value)?;
@@ -67,7 +67,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn free_capacity_of_worker(&mut self, session: &Session) -> Result<(), StorageFault> {
         // Saves a search for each further run with the same demands.
         let mut served = BTreeSet::new();
-        for id in self.scan_run_ids(Key::selective_runs_range())? {
+        for id in self.scan_run_ids(keys::Selective::all())? {
             let old = self.listed_run(id)?;
             let class = old.worker_requirements_key();
             if served.contains(&class) || !WorkerRequirements::from_run(&old).allows_session(session) {
@@ -149,7 +149,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Makes blocked runs ready, in order, while the capacity and the rate of the group allow it.
     fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), StorageFault> {
-        let (mut from, to) = Key::blocked_runs_range(namespace, group);
+        let (mut from, to) = keys::Blocked::with(namespace).with(group).all();
         for left in (0..limits::UNBLOCKED_RUNS_MAX).rev() {
             let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
                 break;

@@ -7,7 +7,7 @@ use crate::command::Reply;
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::ledger::LedgerLine;
 use crate::limits;
-use crate::tables::{Key, Table, View};
+use crate::tables::{Table, View, keys};
 use crate::time::Timestamp;
 
 pub(super) fn delete<V: View>(
@@ -50,7 +50,7 @@ fn delete_ledger_lines<V: View>(
     id: TaskId,
     before: Timestamp,
 ) -> Result<u64, HandlerError> {
-    let (from, to) = Key::ledger_range(id, 0);
+    let (from, to) = keys::Ledger::with(id).all();
     let most = usize::try_from(limits::LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut count = 0;
     for (key, value) in ctx.staged.scan(Table::Ledger, &from, &to, most)? {

@@ -12,7 +12,7 @@ use crate::notice::{Notification, Stage};
 use crate::problem::{Problem, ProblemId, ProblemKind};
 use crate::report::{Incident, Report, RunSummary};
 use crate::run::{Run, RunOrigin, RunState};
-use crate::tables::{Key, Table, View};
+use crate::tables::{Table, View, keys};
 use crate::task::{ScheduleKind, TaskState, TaskStatus};
 
 /// Applies what the leader has found. It finds again whatever does not fit into this step.
@@ -32,7 +32,7 @@ pub(super) fn update<V: View>(
         ctx.close_problem(id, ending)?;
     }
     for (id, report) in open.iter().take(ITEMS_PER_COMMAND_MAX) {
-        let (from, to) = Key::problems_range(id.kind as u8, Some(&id.namespace));
+        let (from, to) = keys::Problem::with(id.kind as u8).with(&id.namespace).all();
         let is_full = ctx.meta.problems[id.kind as usize] >= PROPOSED_PROBLEMS_MAX as u64
             && ctx.staged.scan(Table::Notices, &from, &to, PROPOSED_PROBLEMS_MAX)?.len() == PROPOSED_PROBLEMS_MAX;
         if !is_full || Problem::read(&*ctx.staged, id)?.is_some() {

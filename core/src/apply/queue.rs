@@ -11,7 +11,7 @@ use crate::limits::ITEMS_PER_COMMAND_MAX;
 use crate::problem::Problem;
 use crate::queue::{QueueCounter, QueueCounts};
 use crate::report::Incident;
-use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id};
+use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
 use crate::time::Timestamp;
 
 /// Settles the oldest failures. With the last one, it closes the problems of the queue. A retry counts only the jobs that run again, and
@@ -22,7 +22,7 @@ pub(super) fn settle<V: View>(
     retries: bool,
     until: Timestamp,
 ) -> Result<Reply, HandlerError> {
-    let (from, to) = Key::failed_jobs_range(namespace, queue);
+    let (from, to) = keys::FailedJob::with(namespace).with(queue).all();
     let end = Key::FailedJob(namespace, queue, until, TaskId(u64::MAX)).encode();
     let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX + 1)?;
     let mut count = 0;

@@ -9,7 +9,7 @@ use crate::error::StorageFault;
 use crate::limits::ITEMS_PER_COMMAND_MAX;
 use crate::rate::StartLog;
 use crate::run::Run;
-use crate::tables::{Key, Table, View};
+use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
 impl<V: View> ApplyContext<'_, V> {
@@ -63,10 +63,12 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Deletes expired logs, and returns their number. An application may have a group for each of its customers.
     pub(super) fn prune_start_logs(&mut self) -> Result<u64, StorageFault> {
-        let (from, to) = Key::start_log_expiries_range_until(self.now());
+        let (from, to) = keys::StartLogExpiry::until(self.now());
         let expired = self.staged.scan(Table::Groups, &from, &to, ITEMS_PER_COMMAND_MAX)?;
         for (expiry, _) in &expired {
-            self.staged.delete(Table::Groups, Key::start_log_from_expiry(expiry));
+            if let Some((_, namespace, group)) = keys::StartLogExpiry::decode(expiry) {
+                self.delete(&Key::StartLog(namespace, group));
+            }
             self.staged.delete(Table::Groups, expiry.clone());
         }
         Ok(expired.len() as u64)

@@ -38,7 +38,7 @@ pub(super) fn apply_once<'a, V: View>(
     let (call, content) = (item.command.call(), item.content);
     // A request key belongs to its caller: the same key from another caller is another request.
     let owner = item.principal.request_key_owner_id();
-    let stored = Key::Request(request, owner);
+    let stored = Key::request(request, owner);
     if let Some(known) = ctx.get::<StoredReply>(&stored, Kind::Reply)? {
         return Ok(known.into_matching_reply(call, content)?);
     }

@@ -12,7 +12,7 @@ use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::reason::StopReason;
-use crate::tables::{Key, Table, View, decode_record};
+use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{RetentionCursor, RunOutcome, TaskStatus};
 use crate::time::Timestamp;
 
@@ -175,7 +175,7 @@ fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &T
 /// Deletes expired replies: counts them, then deletes them as one range.
 fn prune_stored_replies<V: View>(ctx: &mut ApplyContext<'_, V>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
     const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
-    let (from, to) = Key::client_requests_range_until(until);
+    let (from, to) = keys::ClientRequest::until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;
     let mut more = expired.len() == REPLIES_PER_STEP;
     let mut dropped = expired.len() as u64;
@@ -185,7 +185,7 @@ fn prune_stored_replies<V: View>(ctx: &mut ApplyContext<'_, V>, until: Timestamp
         ctx.staged.delete_range(Table::Requests, from, to);
     }
     ctx.meta.requests = ctx.meta.requests.saturating_sub(dropped);
-    let (from, to) = Key::caller_expiries_range_until(until);
+    let (from, to) = keys::CallerKeyExpiry::until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
     more |= expired.len() == limits::ITEMS_PER_COMMAND_MAX;
     for (expiry, value) in expired {

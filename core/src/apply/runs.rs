@@ -12,7 +12,7 @@ use crate::reason::{NoRunReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunState};
 use crate::session::Session;
-use crate::tables::{Key, Table, View, decode_u64};
+use crate::tables::{Key, Table, View, decode_trailing_number, keys};
 use crate::task::{
     DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
     RunOutcome, ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
@@ -270,9 +270,9 @@ impl<V: View> ApplyContext<'_, V> {
         limit: usize,
     ) -> Result<Vec<u64>, StorageFault> {
         let (from, (_, to)) =
-            (Key::EndedOfTask(task, outcome, first).encode(), Key::task_ended_runs_range(task, outcome));
+            (Key::EndedOfTask(task, outcome, first).encode(), keys::EndedOfTask::with(task).with(outcome).all());
         let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
-        let numbers: Option<Vec<u64>> = keys.iter().map(|(key, _)| decode_u64(key.get(10..)?)).collect();
+        let numbers: Option<Vec<u64>> = keys.iter().map(|(key, _)| decode_trailing_number(key)).collect();
         numbers.ok_or_else(|| StorageFault::Inconsistent(format!("invalid key of an ended run of task {task}")))
     }
 

@@ -13,7 +13,7 @@ use crate::reason::{Cause, RunReason};
 use crate::run::WaitReason::{Blocked, Ready};
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
-use crate::tables::{Key, Table, View, decode_run};
+use crate::tables::{Key, Table, View, decode_run, keys};
 use crate::time::Timestamp;
 use crate::{hash, lease, limits};
 use std::collections::BTreeSet;
@@ -310,7 +310,7 @@ fn held_run_ids<V: View>(
     first: Option<RunId>,
     most: usize,
 ) -> Result<Vec<RunId>, StorageFault> {
-    let (from, to) = Key::session_runs_range(id);
+    let (from, to) = keys::Running::with(id).all();
     let from = first.map_or(from, |run| Key::Running(id, run).encode());
     let keys = ctx.staged.scan(Table::Running, &from, &to, most)?;
     let run = |key: &[u8]| {

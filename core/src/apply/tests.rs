@@ -14,7 +14,7 @@ use crate::outcomes::{list_outcomes, outcome_at};
 use crate::run::{RunResult, Verdict};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::session::HeldAttemptAction;
-use crate::tables::{Change, Key, MemTables, Pair, SchedulerMetadata, StagedView, Table, View, read_record};
+use crate::tables::{Change, Key, MemTables, Pair, SchedulerMetadata, StagedView, Table, View, keys, read_record};
 use crate::task::{EncodedAction, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, TaskSpec};
 use crate::time::Timestamp;
 use std::cell::Cell;
@@ -607,7 +607,7 @@ fn kept_runs_and_named_tasks_give_the_janitor_no_work() {
     });
     let meta = state.meta();
     assert_eq!((meta.tasks, meta.finished, meta.failed, meta.ended_tasks), (2, 1, 2, 0));
-    let (from, to) = Key::task_expiries_range_until(at_ms(state.now + 9999 * DAY_MS));
+    let (from, to) = keys::Expiry::until(at_ms(state.now + 9999 * DAY_MS));
     assert_eq!(state.tables.scan(Table::Ended, &from, &to, 1).unwrap(), []);
     state.check();
 }

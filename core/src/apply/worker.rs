@@ -8,7 +8,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
 use crate::session::{AbsentWorker, DrainedWorker};
-use crate::tables::{Key, Table, View, decode_absent_of_token};
+use crate::tables::{Key, Table, View, keys};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.
@@ -22,7 +22,7 @@ pub(super) fn drain<V: View>(
         return Ok(Reply::Done);
     }
     require_worker(ctx, worker)?;
-    let (from, to) = Key::drained_workers_range();
+    let (from, to) = keys::Drained::all();
     let drained = ctx.staged.scan(Table::Sessions, &from, &to, limits::DRAINED_WORKERS_MAX)?;
     if drained.len() >= limits::DRAINED_WORKERS_MAX {
         return Err(Rejection::invalid(
@@ -89,10 +89,10 @@ pub(super) fn remember_absent<V: View>(
         return Ok(());
     };
     ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
-    let (from, to) = Key::token_absent_workers_range(token);
+    let (from, to) = keys::AbsentOfToken::with(token).all();
     let names = ctx.staged.scan(Table::Sessions, &from, &to, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
     if let Some((key, _)) = names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX) {
-        let oldest = decode_absent_of_token(key)
+        let (_, _, oldest) = keys::AbsentOfToken::decode(key)
             .ok_or_else(|| StorageFault::Inconsistent("invalid key of an absent worker".into()))?;
         delete_absent(ctx, oldest)?;
         ctx.update_children_of_worker(oldest)?;

@@ -4,9 +4,7 @@ use super::{RecordLocation, State, is_in_key_range};
 use crate::access::{AccessToken, AuditLine, ClusterKeyRecord, Namespace, Provider, Secret};
 use crate::codec::Kind;
 use crate::error::StorageFault;
-use crate::tables::{
-    AuditLogPart, Key, SchedulerMetadata, Table, View, decode_access_token, decode_record, read_record,
-};
+use crate::tables::{AuditLogPart, Key, SchedulerMetadata, Table, View, decode_record, keys, read_record};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Access records, as far as other records depend on them.
@@ -21,16 +19,16 @@ impl AccessRecords {
     /// Inserts or replaces a record. Decodes all of them, so that damaged ones are found.
     pub(super) fn put(&mut self, at: &RecordLocation<'_>, value: &[u8]) -> Result<(), StorageFault> {
         let (table, key) = (at.table, at.key);
-        if is_in_key_range(key, Key::access_tokens_range(0)) {
-            at.insert(&mut self.tokens, decode_access_token, Kind::AccessToken, value)?;
-        } else if is_in_key_range(key, Key::task_counts_range()) {
+        if is_in_key_range(key, keys::AccessToken::all()) {
+            at.insert(&mut self.tokens, keys::AccessToken::decode, Kind::AccessToken, value)?;
+        } else if is_in_key_range(key, keys::TaskCount::all()) {
             let count = decode_record(table, key, Kind::TaskCount, value)?;
             self.task_counts.insert(key.to_vec(), count);
-        } else if is_in_key_range(key, Key::namespaces_range()) {
+        } else if is_in_key_range(key, keys::Namespace::all()) {
             let _: Namespace = decode_record(table, key, Kind::Namespace, value)?;
-        } else if is_in_key_range(key, Key::all_secrets_range()) {
+        } else if is_in_key_range(key, keys::Secret::all()) {
             let _: Secret = decode_record(table, key, Kind::Secret, value)?;
-        } else if is_in_key_range(key, Key::providers_range()) {
+        } else if is_in_key_range(key, keys::Provider::all()) {
             let _: Provider = decode_record(table, key, Kind::Provider, value)?;
         } else if key == Key::Trust.encode() {
             let _: ClusterKeyRecord = decode_record(table, key, Kind::Trust, value)?;
@@ -39,8 +37,8 @@ impl AccessRecords {
     }
 
     pub(super) fn delete(&mut self, at: &RecordLocation<'_>) -> Result<(), StorageFault> {
-        if is_in_key_range(at.key, Key::access_tokens_range(0)) {
-            at.remove(&mut self.tokens, decode_access_token)?;
+        if is_in_key_range(at.key, keys::AccessToken::all()) {
+            at.remove(&mut self.tokens, keys::AccessToken::decode)?;
         }
         self.task_counts.remove(at.key);
         Ok(())
@@ -53,8 +51,8 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     let count = |(from, to): (Vec<u8>, Vec<u8>)| state.index(Table::Access).range(from..to).count() as u64;
     for (name, counted, actual) in [
         ("tokens", meta.access_tokens, tokens.len() as u64),
-        ("namespaces", meta.namespaces, count(Key::namespaces_range())),
-        ("secrets", meta.secrets, count(Key::all_secrets_range())),
+        ("namespaces", meta.namespaces, count(keys::Namespace::all())),
+        ("secrets", meta.secrets, count(keys::Secret::all())),
     ] {
         if counted != actual {
             findings.push(format!("counter {name} is {counted}, expected {actual}"));
@@ -66,7 +64,7 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     }
     let expiry = |(id, token): (&u64, &AccessToken)| Some(Key::TokenExpiry(token.expires_at?, *id).encode());
     let expected: BTreeSet<Vec<u8>> = tokens.iter().filter_map(expiry).collect();
-    let (from, to) = Key::token_expiries_range_until(crate::time::Timestamp::MAX);
+    let (from, to) = keys::TokenExpiry::all();
     let listed: BTreeSet<Vec<u8>> = state.index(Table::Access).range(from..to).cloned().collect();
     if listed != expected {
         findings.push("the index of expiries differs from the tokens".to_owned());
@@ -74,7 +72,7 @@ pub(super) fn access_records_are_indexed(state: &State, findings: &mut Vec<Strin
     let people = tokens.iter().filter_map(|(id, token)| Some((*id, token.person.as_ref()?)));
     let expected: BTreeSet<_> =
         people.map(|(id, person)| Key::PersonToken(&person.provider, &person.subject, id).encode()).collect();
-    let (from, to) = Key::person_tokens_range(&[]);
+    let (from, to) = keys::PersonToken::all();
     if !state.index(Table::Access).range(from..to).eq(&expected) {
         findings.push("the index of people differs from the tokens".to_owned());
     }
@@ -103,7 +101,7 @@ pub fn check_audit(view: &impl View) -> Result<Vec<String>, StorageFault> {
     for (log, head) in AuditLogPart::ALL.into_iter().zip(meta.audit) {
         let (mut number, mut previous) = (head.first, None);
         loop {
-            let (from, to) = Key::audit_range_from(log, if number == head.first { 0 } else { number });
+            let (from, to) = keys::Audit::with(log).starting_at(if number == head.first { 0 } else { number });
             let page = view.scan(Table::Audit, &from, &to, PAGE_SIZE)?;
             for (key, value) in &page {
                 let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;

@@ -13,11 +13,8 @@ mod staged;
 pub use audit::{AuditLogPart, AuditLogPosition};
 pub use inline_key::InlineKey;
 pub use key::{
-    Key, ReadyPosition, TaskList, WaitingEntry, decode_absent_of_token, decode_access_token, decode_calendar,
-    decode_due_time, decode_ended_run_key, decode_group, decode_key_count, decode_label, decode_minute,
-    decode_namespace, decode_notice, decode_outcomes_key, decode_provider, decode_queue, decode_ready_list_key,
-    decode_run, decode_secret, decode_session, decode_source_status, decode_start_log, decode_task,
-    decode_task_list_entry, decode_trailing_task_id, decode_u64, decode_waiting_queue_key, scan_waiting_queue,
+    Key, KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry, decode_run, decode_trailing_number,
+    decode_trailing_task_id, decode_waiting_queue_key, keys, scan_waiting_queue,
 };
 pub use memory::MemTables;
 pub use record::{decode_record, read_record};

@@ -7,7 +7,9 @@ use sched_core::call::Call;
 use sched_core::check::check_audit;
 use sched_core::codec::{Kind, decode, encode};
 use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
-use sched_core::tables::{AuditLogPart, AuditLogPosition, Change, Key, SchedulerMetadata, Table, View, read_record};
+use sched_core::tables::{
+    AuditLogPart, AuditLogPosition, Change, Key, SchedulerMetadata, Table, View, keys, read_record,
+};
 use sched_core::{Command, CommandWithOrigin, Timestamp};
 
 fn read_meta(state: &State) -> SchedulerMetadata {
@@ -16,7 +18,7 @@ fn read_meta(state: &State) -> SchedulerMetadata {
 }
 
 fn read_audit_log(state: &State) -> (Vec<AuditLine>, AuditLogPosition) {
-    let (from, to) = Key::audit_range_from(AuditLogPart::Tasks, 0);
+    let (from, to) = keys::Audit::with(AuditLogPart::Tasks).all();
     let pairs = state.tables.scan(Table::Audit, &from, &to, 100).expect("readable");
     let lines = pairs.iter().map(|(_, value)| decode(Kind::AuditLine, value).expect("a line"));
     (lines.collect(), read_meta(state).audit[AuditLogPart::Tasks as usize])

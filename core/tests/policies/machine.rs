@@ -7,7 +7,7 @@ use sched_core::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::plan::plan_fire;
 use sched_core::run::{Run, RunResult, Verdict};
 use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
-use sched_core::tables::{Key, MemTables, Table, View, read_record};
+use sched_core::tables::{Key, MemTables, Table, View, keys, read_record};
 use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, OverlapPolicy, Policy, TaskSpec, TaskStatus};
 use sched_core::{AttemptToken, Command, CommandWithOrigin, LeaderHint, Reply, RunId, SessionId, TaskId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -154,7 +154,7 @@ impl World for Machine {
             let at = run.scheduled_at.as_millis();
             outcome.runs.insert(at, self.started.get(&at).copied());
         }
-        let (from, to) = Key::ledger_range(TASK, 0);
+        let (from, to) = keys::Ledger::with(TASK).all();
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 100_000).expect("readable") {
             let line: LedgerLine = decode(Kind::LedgerLine, &value).expect("a line");
             match line.fact {

@@ -22,7 +22,7 @@ use sched_core::run::WaitReason::{Absent, Blocked, Delayed, Needing, Ready};
 use sched_core::run::{Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
 use sched_core::session::{DrainedWorker, Session};
-use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry};
+use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry, keys};
 use sched_core::task::{
     NextRun, OccurrenceOutcome, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus,
     compile_schedule,
@@ -173,16 +173,16 @@ impl Records {
 
     fn into_state(self, now: i64) -> State {
         let everything = || (Vec::new(), vec![0xff; 32]);
-        let sessions = self.all::<Session>(Table::Sessions, Key::sessions_range(), Record::Session);
-        let drained = self.all::<DrainedWorker>(Table::Sessions, Key::drained_workers_range(), Record::Drained);
+        let sessions = self.all::<Session>(Table::Sessions, keys::Session::all(), Record::Session);
+        let drained = self.all::<DrainedWorker>(Table::Sessions, keys::Drained::all(), Record::Drained);
         let is_in_contact = |session: &Session| !session.closing && session.silence.is_none();
         let is_drained = |session: &Session| drained.iter().any(|(_, drained)| drained.worker == session.worker);
         let sessions = || sessions.iter().map(|(_, session)| session);
         let usable: Vec<_> = sessions().filter(|s| is_in_contact(s) && !is_drained(s)).collect();
         let ids = self.keys(Table::Status, everything());
-        let ids = ids.iter().map(|key| tables::decode_task(key).expect("a task").0);
+        let ids = ids.iter().map(|key| tables::keys::Task::decode(key).expect("a task").0);
         let runs = self.all::<Run>(Table::Runs, everything(), Record::Run);
-        let notifications = self.all::<Notification>(Table::Notices, Key::notices_range_from(0), Record::Notice);
+        let notifications = self.all::<Notification>(Table::Notices, keys::Notice::all(), Record::Notice);
         let event = |(_, notification): (_, Notification)| match notification.event {
             Event::Problem { id, stage: Stage::Closed, .. }
                 if matches!(notification.report.incident, Incident::Recovered(_)) =>
@@ -207,10 +207,9 @@ impl Records {
         let status: TaskStatus = self.get(&Key::Status(TaskId(id)), Record::TaskStatus).expect("a task");
         let (revision, spec) = (task.last_change().revision, task.spec);
         let is_counted_out = status.next == NextRun::Never && spec.bounds.count.is_some();
-        let lines = self.all::<LedgerLine>(Table::Ledger, Key::ledger_range(TaskId(id), 0), Record::LedgerLine);
-        let numbered = |(key, line): (Vec<u8>, LedgerLine)| {
-            Some((tables::decode_u64(&key[key.len() - 8..])?, show_line(line.fact)?))
-        };
+        let lines = self.all::<LedgerLine>(Table::Ledger, keys::Ledger::with(TaskId(id)).all(), Record::LedgerLine);
+        let numbered =
+            |(key, line): (Vec<u8>, LedgerLine)| Some((tables::decode_trailing_number(&key)?, show_line(line.fact)?));
         state::Task {
             namespace: spec.namespace.clone(),
             name: spec.name.clone(),
@@ -403,7 +402,7 @@ impl Records {
 
     /// Returns the janitor's line, if anything has expired.
     pub(crate) fn plan_retention(&self, now: i64) -> Option<String> {
-        let keys = self.keys(Table::Ended, Key::task_expiries_range_until(time(now)));
+        let keys = self.keys(Table::Ended, keys::Expiry::until(time(now)));
         let id = |key: &Vec<u8>| tables::decode_trailing_task_id(key).expect("a task").to_string();
         (!keys.is_empty()).then(|| format!("retain {}", keys.iter().map(id).collect::<Vec<_>>().join(" ")))
     }

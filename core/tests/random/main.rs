@@ -26,9 +26,7 @@ use sched_core::ledger::{CalendarSkippedRange, MissedRange};
 use sched_core::reason::NoRunReason;
 use sched_core::run::{LostRunOutcome, Run};
 use sched_core::schedule::{Bounds, RequiredOutcome, Schedule, parse_duration};
-use sched_core::tables::{
-    Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, decode_task, decode_u64, read_record,
-};
+use sched_core::tables::{Key, MemTables, SchedulerMetadata, StagedView, Table, View, decode_run, keys, read_record};
 use sched_core::task::ExecutionLocation::{Machine, Remote, Worker};
 use sched_core::task::{EncodedAction, NextRun, POLICIES, Policy, PolicySpec, TaskSpec, TaskStatus};
 use sched_core::{Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp};
@@ -54,7 +52,9 @@ fn default_resolved_policy(spec: &TaskSpec) -> Box<Policy> {
 impl World {
     fn tasks(&self) -> Vec<(TaskId, TaskStatus)> {
         let rows = self.tables.scan(Table::Status, &[], &END_KEY, 1000).expect("readable");
-        rows.iter().map(|(k, v)| (decode_task(k).expect("key"), decode(Kind::TaskStatus, v).expect("status"))).collect()
+        rows.iter()
+            .map(|(k, v)| (keys::Task::decode(k).expect("key"), decode(Kind::TaskStatus, v).expect("status")))
+            .collect()
     }
 
     fn runs(&self) -> Vec<Run> {
@@ -270,7 +270,7 @@ impl World {
             let status = Key::Status(op.action.task());
             let status: Option<TaskStatus> = read_record(&self.tables, &status, Kind::TaskStatus).expect("readable");
             items.push(SpoolReleaseItem {
-                seq: decode_u64(&key).expect("spool key"),
+                seq: keys::Spool::decode(&key).expect("spool key"),
                 generation: status.map_or(0, |status| status.generation),
                 next,
             });

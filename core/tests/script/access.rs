@@ -8,9 +8,7 @@ use sched_core::access::{
 use sched_core::call::Call;
 use sched_core::codec::{Kind, decode};
 use sched_core::command::AccessChange;
-use sched_core::tables::{
-    AuditLogPart, Key, MemTables, Table, View, decode_access_token, decode_namespace, decode_secret, read_record,
-};
+use sched_core::tables::{AuditLogPart, Key, MemTables, Table, View, keys, read_record};
 use sched_core::{Command, NodeId};
 use std::fmt::Write;
 
@@ -140,8 +138,8 @@ fn token(line: &Line<'_>, name: &str) -> NewToken {
 /// Shows every access record.
 pub(super) fn show(tables: &MemTables, out: &mut String) {
     let scan = |(from, to): (Vec<u8>, Vec<u8>)| tables.scan(Table::Access, &from, &to, 1000).expect("readable");
-    for (key, value) in scan(Key::access_tokens_range(0)) {
-        let id = decode_access_token(&key).expect("a token");
+    for (key, value) in scan(keys::AccessToken::all()) {
+        let id = keys::AccessToken::decode(&key).expect("a token");
         let token: AccessToken = decode(Kind::AccessToken, &value).expect("a token");
         let _ = write!(out, "  token {id} {} {} in {}", token.name, token.rights.role, token.rights.namespaces);
         if let Some(at) = token.expires_at {
@@ -155,9 +153,9 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
         }
         let _ = writeln!(out, " by {}", token.by);
     }
-    for (key, value) in scan(Key::namespaces_range()) {
+    for (key, value) in scan(keys::Namespace::all()) {
         let namespace: Namespace = decode(Kind::Namespace, &value).expect("a namespace");
-        let (name, rules) = (decode_namespace(&key).expect("a name"), namespace.rules);
+        let (name, rules) = (keys::Namespace::decode(&key).expect("a name"), namespace.rules);
         let _ = writeln!(
             out,
             "  namespace {name} gen={} actions={} http={} tasks_max={:?}",
@@ -167,8 +165,8 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
             rules.tasks_max
         );
     }
-    for (key, value) in scan(Key::all_secrets_range()) {
-        let (namespace, name) = decode_secret(&key).expect("a name");
+    for (key, value) in scan(keys::Secret::all()) {
+        let (namespace, name) = keys::Secret::decode(&key).expect("a name");
         let secret: Secret = decode(Kind::Secret, &value).expect("a secret");
         let (version, key, by) = (secret.version, secret.value.epoch, secret.by);
         let _ = writeln!(out, "  secret {namespace}/{name} version={version} key={key} by {by}");
@@ -183,7 +181,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
 /// Shows both parts of the audit log.
 pub(super) fn show_audit(tables: &MemTables, out: &mut String) {
     for log in AuditLogPart::ALL {
-        let (from, to) = Key::audit_range_from(log, 0);
+        let (from, to) = keys::Audit::with(log).all();
         for (_, value) in tables.scan(Table::Audit, &from, &to, 1000).expect("readable") {
             let line: AuditLine = decode(Kind::AuditLine, &value).expect("a line");
             let who = line.principal.map_or("nobody".into(), |principal| principal.to_string());

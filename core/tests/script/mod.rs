@@ -19,8 +19,7 @@ use sched_core::reason::RunReason;
 use sched_core::run::{LostRunOutcome, Run, RunResult, Verdict};
 use sched_core::session::Session;
 use sched_core::tables::{
-    Change, Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_ready_list_key,
-    decode_run, decode_source_status, decode_task, read_record,
+    Change, Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_run, keys, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
 use sched_core::{
@@ -497,9 +496,9 @@ impl ScriptRunner {
 
     /// Shows the status of each calendar's source.
     fn show_sources(&self, out: &mut String) {
-        let (from, to) = Key::source_statuses_range();
+        let (from, to) = keys::SourceStatus::all();
         for (key, value) in self.tables.scan(Table::Calendars, &from, &to, 1000).expect("readable") {
-            let (_, name) = decode_source_status(&key).expect("a calendar");
+            let (_, name) = keys::SourceStatus::decode(&key).expect("a calendar");
             let status: SourceStatus = decode(Kind::SourceStatus, &value).expect("status");
             let (read, next) = (status.read_at.as_millis(), status.next_at.as_millis());
             let line = format!("  {name} read={read} next={next} failures={} {}", status.failures, status.problem);
@@ -511,7 +510,7 @@ impl ScriptRunner {
     fn show(&self, out: &mut String) {
         let to = [0xff; 32];
         for (key, value) in self.tables.scan(Table::Status, &[], &to, 1000).expect("readable") {
-            let id = decode_task(&key).expect("task key");
+            let id = keys::Task::decode(&key).expect("task key");
             let status: TaskStatus = decode(Kind::TaskStatus, &value).expect("status");
             let task: Task = self.read(&Key::Task(id), Kind::Task).expect("task");
             let name = task.spec.name.unwrap_or_default();
@@ -565,9 +564,9 @@ impl ScriptRunner {
     }
 
     fn show_queues(&self, out: &mut String) {
-        let (from, to) = Key::queues_range(None);
+        let (from, to) = keys::Queue::all();
         for (key, value) in self.tables.scan(Table::Groups, &from, &to, 1000).expect("readable") {
-            let (_, name) = sched_core::tables::decode_queue(&key).expect("a queue");
+            let (_, name) = sched_core::tables::keys::Queue::decode(&key).expect("a queue");
             let [scheduled, waiting, running, failed]: [u64; 4] = decode(Kind::QueueCounts, &value).expect("counts");
             let _ = writeln!(out, "  {name} scheduled={scheduled} waiting={waiting} running={running} failed={failed}");
         }
@@ -577,7 +576,7 @@ impl ScriptRunner {
     fn show_ready_list(&self, out: &mut String) {
         let ready = self.tables.scan(Table::Ready, &[], &[0xff; 34], 1000);
         for (key, _) in ready.expect("readable") {
-            let ReadyPosition { priority, due: at, run, .. } = decode_ready_list_key(&key).expect("ready key");
+            let ReadyPosition { priority, due: at, run, .. } = keys::Ready::decode(&key).expect("ready key");
             let _ = writeln!(out, "  {run} priority={priority} at={}", at.as_millis());
         }
     }
@@ -619,7 +618,7 @@ impl ScriptRunner {
     }
 
     fn show_ledger(&self, out: &mut String, id: &str) {
-        let (from, to) = Key::ledger_range(TaskId(id.parse().expect("task id")), 0);
+        let (from, to) = keys::Ledger::with(TaskId(id.parse().expect("task id"))).all();
         for (_, value) in self.tables.scan(Table::Ledger, &from, &to, 1000).expect("readable") {
             let line: LedgerLine = decode(Kind::LedgerLine, &value).expect("ledger line");
             let _ = writeln!(out, "  {} {:?}", line.at.as_millis(), line.fact);

@@ -3,19 +3,19 @@
 use sched_core::codec::{Kind, decode};
 use sched_core::notice::{Event, Notification};
 use sched_core::problem::Problem;
-use sched_core::tables::{Key, MemTables, Table, View};
+use sched_core::tables::{MemTables, Table, View, keys};
 use sched_core::time::rewrite_instants;
 use sched_core::{Command, Timestamp};
 use std::fmt::Write;
 
 fn open_problems(tables: &MemTables) -> Vec<Problem> {
-    Problem::scan(tables, Key::all_problems_range(), usize::MAX).expect("readable")
+    Problem::scan(tables, keys::Problem::all(), usize::MAX).expect("readable")
 }
 
 /// Shows all notifications about problems so far, and the open problems.
 pub(super) fn show(tables: &MemTables, out: &mut String) {
     let short = |text: String| rewrite_instants(&text, |at| at.as_millis().to_string());
-    let (from, to) = Key::notices_range_from(0);
+    let (from, to) = keys::Notice::all();
     for (_, value) in tables.scan(Table::Notices, &from, &to, usize::MAX).expect("readable") {
         let Notification { to, event, report, .. } = decode(Kind::Notice, &value).expect("a notification");
         if let Event::Problem { stage, .. } = event {

@@ -2,7 +2,7 @@
 
 use sched_core::codec::{Kind, decode};
 use sched_core::minute::MinuteTotals;
-use sched_core::tables::{Key, MemTables, Table, TaskList, View, decode_minute, decode_task, decode_task_list_entry};
+use sched_core::tables::{Key, MemTables, Table, TaskList, View, keys};
 use sched_core::task::{OccurrenceOutcome, TaskStatus};
 use sched_core::{TaskId, Timestamp};
 use std::fmt::Write;
@@ -10,10 +10,10 @@ use std::fmt::Write;
 /// Shows every list that is not empty, and the recent past of each task.
 pub(super) fn show(tables: &MemTables, out: &mut String) {
     for list in TaskList::ALL {
-        let (from, to) = Key::task_list_range(list, None);
+        let (from, to) = keys::Listed::with(list).with(None).all();
         let entries = tables.scan(Table::Lists, &from, &to, 1000).expect("readable");
         let entry = |key: &[u8]| {
-            let (at, TaskId(id)) = decode_task_list_entry(key).expect("an entry");
+            let (_, _, at, TaskId(id)) = keys::Listed::decode(key).expect("an entry");
             format!("{id}@{}", at.as_millis())
         };
         if !entries.is_empty() {
@@ -22,7 +22,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
         }
     }
     for (key, value) in tables.scan(Table::Status, &[], &[0xff; 32], 1000).expect("readable") {
-        let id = decode_task(&key).expect("task key");
+        let id = keys::Task::decode(&key).expect("task key");
         let status: TaskStatus = decode(Kind::TaskStatus, &value).expect("status");
         let marks: Vec<&str> = status.recent.strip.outcomes().map(OccurrenceOutcome::as_str).collect();
         let _ = writeln!(out, "  task {id} [{}] usual={:?}", marks.join(" "), status.recent.usual_ms);
@@ -33,7 +33,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
 pub(super) fn show_minutes(tables: &MemTables, out: &mut String) {
     let (from, to) = Key::minutes_range(Timestamp::MIN, Timestamp::MAX);
     for (key, value) in tables.scan(Table::Meta, &from, &to, 1000).expect("readable") {
-        let begins = decode_minute(&key).expect("a minute");
+        let begins = keys::Minute::decode(&key).expect("a minute");
         let minute: MinuteTotals = decode(Kind::Minute, &value).expect("totals");
         let _ = writeln!(
             out,

@@ -20,7 +20,7 @@ use sched_core::codec::Kind;
 use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
-use sched_core::tables::{Key, Table, View, decode_calendar, decode_record, decode_trailing_task_id, read_record};
+use sched_core::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys, read_record};
 use sched_core::{Rejection, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{
@@ -149,7 +149,7 @@ pub(super) async fn get(
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
-    let (from, to) = Key::calendar_uses_range(&namespace, &name);
+    let (from, to) = keys::CalendarUse::with(&namespace).with(&name).all();
     let users = view.scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX).or_stop();
     let source = visible_source(&view, &access, (&namespace, &name), &calendar.spec);
     Ok(GetCalendarReply {
@@ -171,12 +171,12 @@ pub(super) async fn list(
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::ListCalendars)?;
     access.check_call(Call::ListCalendars, Some(&namespace))?;
-    let (from, to) = Key::calendars_range(&namespace);
+    let (from, to) = keys::Calendar::with(&namespace).all();
     let most = usize::try_from(CALENDARS_MAX).unwrap_or(usize::MAX);
     let mut calendars = Vec::new();
     for (key, value) in view.scan(Table::Calendars, &from, &to, most).or_stop() {
         let calendar: Calendar = decode_record(Table::Calendars, &key, Kind::Calendar, &value).or_stop();
-        let (_, name) = decode_calendar(&key).unwrap_or_default();
+        let (_, name) = keys::Calendar::decode(&key).unwrap_or_default();
         calendars.push(v1::CalendarSummary {
             source: visible_source(&view, &access, (&namespace, name), &calendar.spec),
             ..to_wire::calendar_summary(name, &calendar)

@@ -43,7 +43,7 @@ pub(super) async fn propose(api: &ApiContext, asked: &RequestContext, command: C
 
 /// Returns the stored reply to an earlier call with the same request key.
 pub(super) fn stored_reply(view: &impl View, asked: &RequestContext) -> Option<StoredReply> {
-    let key = Key::Request(asked.key.as_ref()?, asked.principal.request_key_owner_id());
+    let key = Key::request(asked.key.as_ref()?, asked.principal.request_key_owner_id());
     read_record(view, &key, Kind::Reply).or_stop()
 }
 

@@ -16,7 +16,7 @@ use sched_core::explain::describe_worker_requirements;
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{
     Key, ReadyPosition, SchedulerMetadata, Table, View, WaitingEntry, decode_trailing_task_id,
-    decode_waiting_queue_key, read_record,
+    decode_waiting_queue_key, keys, read_record,
 };
 use sched_core::task::NextRun;
 use sched_core::{StorageFault, Timestamp};
@@ -359,7 +359,7 @@ fn check_runs(
         let advice = "these attempts may have overlapped with others; see stale_reports of the runs";
         findings.note("runs", text, advice);
     }
-    let (from, to) = Key::running_runs_range();
+    let (from, to) = keys::Running::all();
     let running = view.scan(Table::Running, &from, &to, CHECKED_RUNNING_RUNS_MAX)?;
     let complete = running.len() < CHECKED_RUNNING_RUNS_MAX;
     let mut stuck = 0;
@@ -451,7 +451,7 @@ fn check_calendars(
     now: Timestamp,
     findings: &mut Findings,
 ) -> Result<(), StorageFault> {
-    let (mut from, to) = Key::all_calendar_uses_range();
+    let (mut from, to) = keys::CalendarUse::all();
     let mut used = BTreeSet::new();
     while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
         // One use of each calendar is enough. Keys end with the task.

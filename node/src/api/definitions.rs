@@ -20,7 +20,7 @@ use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::{first_run, keeps_due_cursor};
 use sched_core::revisions::read_revisions;
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
-use sched_core::tables::{Key, Table, View, decode_u64};
+use sched_core::tables::{Table, View, decode_trailing_number, keys};
 use sched_core::task::{Policy, RunOutcome, Task, TaskSpec, compile_schedule};
 use sched_core::{Rejection, StorageFault, Timestamp, validate};
 use sched_document::differences;
@@ -248,7 +248,7 @@ impl HistoryScan {
         let Some(outcome) = self.outcomes.last().copied() else {
             return Ok(Vec::new());
         };
-        let (first, to) = Key::task_ended_runs_range(self.task, outcome);
+        let (first, to) = keys::EndedOfTask::with(self.task).with(outcome).all();
         let from = self.from.take().unwrap_or(first);
         let (mut numbers, mut read, mut last) = (Vec::new(), 0, None);
         for (key, _) in view.scan(Table::Ended, &from, &to, INDEX_READS_PER_ROUND_MAX)? {
@@ -256,7 +256,7 @@ impl HistoryScan {
                 break;
             }
             read += 1;
-            let number = key.get(10..).and_then(decode_u64);
+            let number = decode_trailing_number(&key);
             let number = number.ok_or_else(|| StorageFault::Inconsistent("key of an ended run of a task".into()))?;
             let run = state::read_run(view, RunId::new(self.task, number))?;
             if run.is_some_and(|run| run.ended_at.is_some_and(|at| at < self.before)) {

@@ -10,7 +10,7 @@ use sched_core::StorageFault;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::tables::{GroupCapacity, Key, Table, View, decode_group, decode_record};
+use sched_core::tables::{GroupCapacity, Table, View, decode_record, keys};
 use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
 
@@ -37,8 +37,8 @@ fn read_page(
 ) -> Result<ListGroupsReply, StorageFault> {
     // Only the caller's namespaces are read, because the cursor shows the last key.
     let ranges = match access.rights.all_namespaces().names() {
-        Some(names) => names.iter().map(|name| Key::groups_range(Some(name))).collect(),
-        None => vec![Key::groups_range(None)],
+        Some(names) => names.iter().map(|name| keys::Group::with(name).all()).collect(),
+        None => vec![keys::Group::all()],
     };
     let (mut page, mut cursor) = (Page::new(limit), String::new());
     'ranges: for (first, to) in ranges {
@@ -53,7 +53,7 @@ fn read_page(
             }
             page.count_read();
             let capacity: GroupCapacity = decode_record(Table::Groups, &key, Kind::GroupCapacity, &value)?;
-            let (namespace, name) = decode_group(&key).unwrap_or_default();
+            let (namespace, name) = keys::Group::decode(&key).unwrap_or_default();
             if access.can_access_namespace(namespace) {
                 page.push(Group {
                     namespace: namespace.to_owned(),

@@ -12,7 +12,7 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::run::Run;
-use sched_core::tables::{Key, Table, View};
+use sched_core::tables::{Key, Table, View, keys};
 use sched_core::task::RunOutcome;
 use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
@@ -172,7 +172,7 @@ impl RunFilter {
 
 /// Returns the position of the first run that is due at an instant.
 pub(super) fn position_at(due: Timestamp) -> Position {
-    let (prefix, _) = Key::unfinished_runs_range();
+    let (prefix, _) = keys::Unfinished::all();
     let first = RunId::new(TaskId(0), 0);
     Key::Unfinished(due, first).encode().split_off(prefix.len())
 }
@@ -198,9 +198,9 @@ fn scan_latest_runs(
         false => Vec::new(),
     };
     for (is_wanted, table, (prefix, end)) in [
-        (wants(&[Finished]), Table::Ended, Key::ended_runs_range(RunOutcome::Finished)),
-        (wants(&[Failed, Terminated]), Table::Ended, Key::ended_runs_range(RunOutcome::Failed)),
-        (wants(&[Pending, Assigned, Running, Lost]) && !only_held, Table::Running, Key::unfinished_runs_range()),
+        (wants(&[Finished]), Table::Ended, keys::Ended::with(RunOutcome::Finished).all()),
+        (wants(&[Failed, Terminated]), Table::Ended, keys::Ended::with(RunOutcome::Failed).all()),
+        (wants(&[Pending, Assigned, Running, Lost]) && !only_held, Table::Running, keys::Unfinished::all()),
     ] {
         if !is_wanted {
             continue;
@@ -222,9 +222,9 @@ fn scan_runs_held_by_worker(
     view: &impl View,
     (oldest, below): (&[u8], &[u8]),
 ) -> Result<Vec<(Position, RunId)>, StorageFault> {
-    let (prefix, _) = Key::unfinished_runs_range();
+    let (prefix, _) = keys::Unfinished::all();
     let mut found = Vec::new();
-    for (from, to) in [Key::running_runs_range(), Key::lost_runs_range(), Key::expanded_runs_range()] {
+    for (from, to) in [keys::Running::all(), keys::Lost::all(), keys::Expanded::all()] {
         for (key, _) in view.scan(Table::Running, &from, &to, READS_PER_PAGE_MAX)? {
             let id = decode_run_id(&key)?;
             if let Some(run) = state::read_run(view, id)? {

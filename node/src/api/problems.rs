@@ -15,7 +15,7 @@ use sched_core::command::Command;
 use sched_core::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::run::RunState;
 use sched_core::schedule::format_approx_duration;
-use sched_core::tables::{Key, View};
+use sched_core::tables::{View, keys};
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, StorageFault, validate};
 use sched_proto::v1::{self, SchedulerState, StatusReply};
@@ -48,7 +48,7 @@ pub(super) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
             } else {
                 FILTERED_PER_KIND_MAX
             };
-            for problem in Problem::scan(view, Key::problems_range(kind as u8, *namespace), limit)? {
+            for problem in Problem::scan(view, keys::Problem::with(kind as u8).matching(*namespace), limit)? {
                 let is_visible = match problem.report.task {
                     Some(task) => access.can_access_task(view, &problem.id.namespace, task)?,
                     None => access.can_access_namespace(&problem.id.namespace),

@@ -16,7 +16,7 @@ use sched_core::codec::Kind;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::queue::{QueueCounts, is_application_queue};
 use sched_core::session::Session;
-use sched_core::tables::{Key, Table, View, decode_queue, decode_record};
+use sched_core::tables::{Key, Table, View, decode_record, keys};
 use sched_core::{Command, Reply, StorageFault, validate};
 use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueReply, SettleQueueRequest};
 use std::collections::BTreeMap;
@@ -50,7 +50,7 @@ fn read_page(
     let (workers, oldest) = (available_workers(view)?, oldest_due_times(view)?);
     let mut found: BTreeMap<Vec<u8>, QueueCounts> = BTreeMap::new();
     for namespace in namespaces {
-        let (first, to) = Key::queues_range(namespace.as_deref());
+        let (first, to) = keys::Queue::matching(namespace.as_deref());
         let range = first.max([after, &[0]].concat())..to;
         if !range.is_empty() {
             let idle = workers.iter().flat_map(served_queues).filter(|key| range.contains(key));
@@ -64,7 +64,7 @@ fn read_page(
     let last = found.keys().nth(limit - 1).filter(|_| found.len() > limit);
     let cursor = last.map(|key| encode_cursor(&(0, key.clone()))).unwrap_or_default();
     let queues = found.into_iter().take(limit).map(|(key, [scheduled, waiting, running, failed])| {
-        let (namespace, name) = decode_queue(&key).unwrap_or_default();
+        let (namespace, name) = keys::Queue::decode(&key).unwrap_or_default();
         let serves = |worker: &&Session| worker.queues.contains(name) && worker.namespaces.allows(namespace);
         Queue {
             namespace: namespace.to_owned(),

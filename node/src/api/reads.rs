@@ -22,7 +22,7 @@ use sched_core::needs::{PairingInputs, needed_runs};
 use sched_core::run::WaitReason::Absent;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::Occurrences;
-use sched_core::tables::{Key, Table, View, decode_record};
+use sched_core::tables::{Table, View, decode_record, keys};
 use sched_core::task::{NextRun, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
@@ -126,7 +126,7 @@ pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskReq
     let access = caller.authorize(&view, Call::GetTask)?;
     let id = resolve_task(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
-    let (from, to) = Key::ledger_range(id, 0);
+    let (from, to) = keys::Ledger::with(id).all();
     let lines = usize::try_from(LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut ledger = Vec::new();
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, lines).or_stop() {

@@ -20,8 +20,8 @@ use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::plan::missed_during_pause;
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{
-    Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_task, decode_task_list_entry,
-    decode_trailing_task_id, decode_waiting_queue_key, scan_waiting_queue,
+    Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_trailing_task_id, decode_waiting_queue_key,
+    keys, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
@@ -148,10 +148,9 @@ impl Index {
     fn decode_entry(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, StorageFault> {
         let damaged = || StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()));
         let task = match self {
-            Index::Tasks => decode_task(key).ok_or_else(damaged)?,
-            Index::Labels | Index::Ended => decode_trailing_task_id(key).ok_or_else(damaged)?,
+            Index::Tasks => keys::Task::decode(key).ok_or_else(damaged)?,
+            Index::Labels | Index::Ended | Index::List => decode_trailing_task_id(key).ok_or_else(damaged)?,
             Index::Names => decode_record(Table::Names, key, Kind::NameEntry, value)?,
-            Index::List => decode_task_list_entry(key).ok_or_else(damaged)?.1,
             Index::Due => match decode_waiting_queue_key(key).ok_or_else(damaged)?.1 {
                 WaitingEntry::Task(task) => task,
                 WaitingEntry::Run(_) => return Ok(None),
@@ -244,7 +243,7 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     let (filter, states) = (&wanted.filter, &wanted.states);
     let scopes = filter.namespaces_to_read(access);
     let list = |list: TaskList| {
-        let range = |namespace: &Option<String>| Key::task_list_range(list, namespace.as_deref());
+        let range = |namespace: &Option<String>| keys::Listed::with(list).with(namespace.as_deref()).all();
         let walk = |namespace| IndexScan::new(Index::List, range(namespace));
         scopes.iter().map(walk).collect::<Vec<IndexScan>>()
     };
@@ -270,7 +269,7 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
         TaskOrder::Unspecified => {}
     }
     if let (Some(namespace), Some((label, value))) = (&filter.namespace, filter.labels.iter().next()) {
-        return vec![IndexScan::new(Index::Labels, Key::label_value_range(namespace, label, value, TaskId(0)))];
+        return vec![IndexScan::new(Index::Labels, keys::Label::with(namespace).with(label).with(value).all())];
     }
     if states.is_empty() {
         return vec![all()];
@@ -279,11 +278,11 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
         let walks = match state {
             TaskState::Spooled => vec![IndexScan::new(Index::Spool, (Vec::new(), END_KEY.to_vec()))],
             TaskState::Queued => vec![all()],
-            TaskState::Running => vec![IndexScan::new(Index::Unfinished, Key::unfinished_runs_range())],
+            TaskState::Running => vec![IndexScan::new(Index::Unfinished, keys::Unfinished::all())],
             TaskState::Failed => list(TaskList::Failed),
             TaskState::Finished => vec![
-                IndexScan::new(Index::Ended, Key::ended_tasks_range_until(Timestamp::MAX)),
-                IndexScan::new(Index::Ended, Key::named_ended_tasks_range()),
+                IndexScan::new(Index::Ended, keys::EndedTask::all()),
+                IndexScan::new(Index::Ended, keys::NamedEndedTask::all()),
             ],
             TaskState::Terminated => list(TaskList::Terminated),
         };

@@ -15,10 +15,7 @@ use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
 use sched_core::run;
 use sched_core::schedule::{Calendars, NextOccurrence, Occurrences, Recurrence};
-use sched_core::tables::{
-    Key, Table, View, WaitingEntry, decode_due_time, decode_ended_run_key, decode_run, decode_waiting_queue_key,
-    scan_waiting_queue,
-};
+use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key, keys, scan_waiting_queue};
 use sched_core::task::{NextRun, RunOutcome, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::from_wire;
@@ -157,9 +154,9 @@ impl TimelineRows {
     ) -> Result<Self, StorageFault> {
         let mut past = Self::default();
         for (state, table, (prefix, _)) in [
-            (RunState::Failed, Table::Ended, Key::ended_runs_range(RunOutcome::Failed)),
-            (RunState::Pending, Table::Running, Key::unfinished_runs_range()),
-            (RunState::Finished, Table::Ended, Key::ended_runs_range(RunOutcome::Finished)),
+            (RunState::Failed, Table::Ended, keys::Ended::with(RunOutcome::Failed).all()),
+            (RunState::Pending, Table::Running, keys::Unfinished::all()),
+            (RunState::Finished, Table::Ended, keys::Ended::with(RunOutcome::Finished).all()),
         ] {
             let at = |at: Timestamp| [prefix.as_slice(), &position_at(at)].concat();
             let (first, mut below, mut read) = (at(from), at(to), 0);
@@ -169,11 +166,11 @@ impl TimelineRows {
                 let is_last = keys.len() < INDEX_PAGE_SIZE;
                 for (key, _) in keys {
                     let damaged = || StorageFault::Inconsistent("key of a run in a list".into());
-                    let due = decode_due_time(&key).ok_or_else(damaged)?;
-                    let (ended_at, run) = match state {
-                        RunState::Pending => (None, decode_run(&key).ok_or_else(damaged)?),
-                        _ => decode_ended_run_key(&key).map(|(at, run)| (Some(at), run)).ok_or_else(damaged)?,
+                    let parts = match state {
+                        RunState::Pending => keys::Unfinished::decode(&key).map(|(due, run)| (due, run, None)),
+                        _ => keys::Ended::decode(&key).map(|(_, due, run, ended)| (due, run, Some(ended))),
                     };
+                    let (due, run, ended_at) = parts.ok_or_else(damaged)?;
                     past.add_run(run, due, ended_at, state);
                     below = key;
                 }

@@ -9,7 +9,7 @@ use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
 use sched_core::ids::TaskId;
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
-use sched_core::tables::{Key, Table, View, decode_trailing_task_id};
+use sched_core::tables::{Table, View, decode_trailing_task_id, keys};
 use sched_core::{StorageFault, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;
@@ -64,15 +64,15 @@ fn plan_retention_batch(
     now: Timestamp,
     with_replies: bool,
 ) -> Result<Option<[Vec<TaskId>; 2]>, StorageFault> {
-    let (from, to) = Key::task_expiries_range_until(now);
+    let (from, to) = keys::Expiry::until(now);
     let keys = view.scan(Table::Ended, &from, &to, ITEMS_PER_COMMAND_MAX)?;
     let expired: Vec<_> = keys.iter().map(|(key, _)| decode_task_id(key)).collect::<Result<_, _>>()?;
     let oldest = excess_ended_tasks(view, now, ITEMS_PER_COMMAND_MAX - expired.len())?;
     let mut has_work = !expired.is_empty() || !oldest.is_empty();
-    for (from, to) in [Key::client_requests_range_until(now), Key::caller_expiries_range_until(now)] {
+    for (from, to) in [keys::ClientRequest::until(now), keys::CallerKeyExpiry::until(now)] {
         has_work |= with_replies && !view.scan(Table::Requests, &from, &to, 1)?.is_empty();
     }
-    let (from, to) = Key::start_log_expiries_range_until(now);
+    let (from, to) = keys::StartLogExpiry::until(now);
     has_work |= !view.scan(Table::Groups, &from, &to, 1)?.is_empty();
     Ok(has_work.then_some([expired, oldest]))
 }
@@ -84,7 +84,7 @@ fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<
     let size = if excess > kept / 4 { limit } else { TASKS_PER_SMALL_DELETION_BATCH.min(limit) };
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
-    let (mut from, to) = Key::ended_tasks_range_until(now);
+    let (mut from, to) = keys::EndedTask::until(now);
     // A task dequeued during a run stays until the run ends, and a newer one is deleted in its place. The slots of workers limit their number.
     while tasks.len() < size {
         let page = view.scan(Table::Ended, &from, &to, size - tasks.len())?;

@@ -12,7 +12,7 @@ use sched_core::StorageFault;
 use sched_core::access::{EncryptedValue, Secret};
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
-use sched_core::tables::{Key, Table, View, decode_record, decode_secret};
+use sched_core::tables::{Table, View, decode_record, keys};
 use sched_raft::{ProposeError, enroll};
 use sched_trust::{ClusterKey, TrustAnchor};
 use std::io;
@@ -104,7 +104,7 @@ async fn record_key(shared: &SharedNodeState, term: &LeaderTerm) {
 /// # Errors
 /// The leader does not have the newest key yet, or a change was not committed.
 pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), ProposeError> {
-    let (mut from, _) = Key::all_secrets_range();
+    let (mut from, _) = keys::Secret::all();
     loop {
         let (items, next) = {
             let view = shared.replica.view();
@@ -137,13 +137,13 @@ fn reencrypt_page(
     seal_anew: impl Fn(SecretId<'_>, &Secret) -> Option<EncryptedValue>,
 ) -> Result<(Vec<CommandWithOrigin>, Option<Vec<u8>>), StorageFault> {
     let newest = state::read_cluster_key_record(view)?.epoch();
-    let (_, to) = Key::all_secrets_range();
+    let (_, to) = keys::Secret::all();
     let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_REENCRYPTION_BATCH)?;
     let mut items = Vec::new();
     for (key, value) in &pairs {
         let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
         let (namespace, name) =
-            decode_secret(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
+            keys::Secret::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
         let version = secret.version;
         let place = SecretId { namespace, name, version };
         if secret.value.epoch != newest
@@ -174,7 +174,7 @@ mod tests {
             ClusterKeyRecord { keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]), ..ClusterKeyRecord::default() };
         let count = SECRETS_PER_REENCRYPTION_BATCH + 10;
         let tables = tables_with_secrets(&trust, (0..count).map(|n| u32::from(n % 2 == 0)));
-        let (mut from, _) = Key::all_secrets_range();
+        let (mut from, _) = keys::Secret::all();
         let mut names = Vec::new();
         loop {
             let (items, next) = reencrypt_page(&tables, &from, |_, _| Some(sealed_value(1))).unwrap();

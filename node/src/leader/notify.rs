@@ -30,7 +30,7 @@ use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
 use sched_core::notice::{Event, Notification, Stage};
 use sched_core::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::report::Report;
-use sched_core::tables::{Key, Table, View, decode_notice, decode_record, read_record};
+use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
 use sched_worker::executors::on_behalf_of;
@@ -146,12 +146,12 @@ fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Way
         return Ok(work);
     }
     while *next < meta.notice_tail {
-        let (from, to) = Key::notices_range_from(meta.notice_head.max(*next));
+        let (from, to) = keys::Notice::starting_at(meta.notice_head.max(*next));
         *next = meta.notice_tail;
         for (key, value) in view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)? {
             let notice: Notification = decode_record(Table::Notices, &key, Kind::Notice, &value)?;
             let number =
-                decode_notice(&key).ok_or_else(|| StorageFault::Inconsistent("key of a notification".into()))?;
+                keys::Notice::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of a notification".into()))?;
             let ended_task = notice.report.task.filter(|_| matches!(notice.event, Event::End { .. }));
             work.push((find_way(view, notice.to, notice.namespace, ended_task)?, Some(number)));
             *next = number + 1;
@@ -307,11 +307,11 @@ fn read_alert_state(
         }
     }
     for kind in ProblemKind::ALL {
-        let ((mut from, end), mut left) = (Key::problems_range(kind as u8, None), REPEATED_PER_KIND_MAX);
+        let ((mut from, end), mut left) = (keys::Problem::with(kind as u8).all(), REPEATED_PER_KIND_MAX);
         while left > 0
             && let Some(first) = Problem::scan(view, (from, end.clone()), 1)?.pop()
         {
-            let range = Key::problems_range(kind as u8, Some(&first.id.namespace));
+            let range = keys::Problem::with(kind as u8).with(&first.id.namespace).all();
             from = range.1.clone();
             let of_namespace = Problem::scan(view, range, left.div_ceil(2))?;
             left -= of_namespace.len();

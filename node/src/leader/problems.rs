@@ -18,7 +18,7 @@ use sched_core::report::{Incident, Report};
 use sched_core::run::WaitReason::Ready;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::format_approx_duration;
-use sched_core::tables::{Key, Pair, Table, View, decode_record};
+use sched_core::tables::{Key, Pair, Table, View, decode_record, keys};
 use sched_core::task::{OccurrenceOutcome, RecentActivity};
 use sched_core::{StorageFault, Timestamp};
 use std::collections::BTreeMap;
@@ -91,7 +91,7 @@ impl Observer {
         }
         let mut known = Vec::new();
         for kind in ProblemKind::OBSERVED {
-            known.extend(Problem::scan(&view, Key::problems_range(kind as u8, None), OBSERVED_PER_KIND_MAX)?);
+            known.extend(Problem::scan(&view, keys::Problem::with(kind as u8).all(), OBSERVED_PER_KIND_MAX)?);
         }
         let mut found = Findings::new();
         for fault in alarms::find_faults(shared, term, &view)? {
@@ -100,7 +100,7 @@ impl Observer {
         }
         let has_worker = |run: &Run| term.registry.has_matching_worker(&WorkerRequirements::from_run(run));
         let mut runs: Vec<_> = known.iter().filter_map(|problem| problem.report.run).collect();
-        let mut keys = next_page(&view, Table::Running, Key::running_runs_range(), &mut self.next_run)?;
+        let mut keys = next_page(&view, Table::Running, keys::Running::all(), &mut self.next_run)?;
         if meta.shutdown.is_none() {
             keys.extend(read_unserved_runs(&view, now, has_worker)?);
         }
@@ -115,7 +115,7 @@ impl Observer {
         let advanced = std::mem::take(&mut *term.advanced_lines.lock());
         if meta.shutdown.is_none() {
             // Only this list has the runs that are snoozed or prefetched, or that wait for another run.
-            let page = next_page(&view, Table::Running, Key::unfinished_runs_range(), &mut self.next_unfinished)?;
+            let page = next_page(&view, Table::Running, keys::Unfinished::all(), &mut self.next_unfinished)?;
             self.lines.update(&view, &page, &known, &advanced, now)?;
             for (id, report) in self.lines.report_stalls(&view, &known, now, has_worker)? {
                 found.entry(id).or_insert((report, Duration::ZERO));
@@ -151,7 +151,7 @@ impl Observer {
 
     fn find_due_reviews(&mut self, view: &impl View, now: Timestamp) -> Result<Vec<ProblemId>, StorageFault> {
         let mut due = Vec::new();
-        for (key, value) in next_page(view, Table::Notices, Key::all_problems_range(), &mut self.next_problem)? {
+        for (key, value) in next_page(view, Table::Notices, keys::Problem::all(), &mut self.next_problem)? {
             let problem: Problem = decode_record(Table::Notices, &key, Kind::Problem, &value)?;
             due.extend(problem.needs_review(view, now)?.then_some(problem.id));
         }

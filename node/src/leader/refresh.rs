@@ -15,7 +15,7 @@ use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::{next_run_after_clock_reset, recompute_next_run};
 use sched_core::schedule::{ClosedTimePolicy, Occurrences, Schedule};
 use sched_core::tables::{
-    Key, Table, View, WaitingEntry, decode_task, decode_trailing_task_id, decode_waiting_queue_key, scan_waiting_queue,
+    Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting_queue_key, keys, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use std::sync::Arc;
@@ -160,7 +160,7 @@ fn recompute_page(
 ) -> Result<(Vec<RunTimeChange>, Option<Vec<u8>>), StorageFault> {
     let (table, (first, end)) = match which {
         TaskSelection::All | TaskSelection::Zoned => (Table::Status, (Vec::new(), END_KEY.to_vec())),
-        TaskSelection::Moving => (Table::Calendars, Key::all_calendar_uses_range()),
+        TaskSelection::Moving => (Table::Calendars, keys::CalendarUse::all()),
     };
     let from = if from.is_empty() { &first } else { from };
     let keys = view.scan(table, from, &end, TASKS_PER_RECOMPUTE_BATCH)?;
@@ -169,7 +169,7 @@ fn recompute_page(
     let mut changes = Vec::new();
     for (key, _) in &keys {
         let id = match which {
-            TaskSelection::All | TaskSelection::Zoned => decode_task(key),
+            TaskSelection::All | TaskSelection::Zoned => keys::Task::decode(key),
             TaskSelection::Moving => decode_trailing_task_id(key),
         };
         let id = id.ok_or_else(|| StorageFault::Inconsistent("key of a task".into()))?;

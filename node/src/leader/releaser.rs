@@ -11,7 +11,7 @@ use parking_lot::Mutex;
 use sched_core::command::Command;
 use sched_core::needs::{PairingInputs, plan_release};
 use sched_core::schedule::Zones;
-use sched_core::tables::{Key, Table, View};
+use sched_core::tables::{Key, KeyRange, Table, View};
 use sched_core::task::TaskStatus;
 use sched_core::{StorageFault, TaskId, Timestamp};
 use std::collections::BTreeSet;
@@ -21,8 +21,6 @@ use tokio::sync::Notify;
 /// Ranges per round, and entries of each. A run costs some hundred searches, and its release copies up to 64 KiB.
 const RANGES_PER_ROUND_MAX: usize = 16;
 const ENTRIES_PER_RANGE_MAX: usize = 32;
-
-type KeyRange = (Vec<u8>, Vec<u8>);
 
 /// Wakes the releaser for ranges of the index.
 #[derive(Default)]

@@ -25,7 +25,7 @@ use sched_core::plan::{
     plan_single_occurrence, run_time_on_resume,
 };
 use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
-use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key};
+use sched_core::tables::{Table, View, WaitingEntry, decode_waiting_queue_key, keys};
 use sched_core::task::{NextRun, OverlapPolicy, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_raft::ProposeError;
@@ -393,7 +393,7 @@ impl Planner {
         for (priority, head) in heads.into_iter().rev() {
             let head = self.add_due_entries_in_range(
                 view,
-                Key::waiting_range_from(priority, head),
+                keys::Waiting::with(priority).starting_at(head),
                 (firing_since, now),
                 &mut round,
             )?;

@@ -11,7 +11,7 @@ use crate::error::Rejection;
 use crate::limits::{CHANNELS_MAX, NAMESPACES_MAX};
 use crate::problem::{ProblemId, ProblemKind};
 use crate::report::Incident;
-use crate::tables::{Key, Table, View, decode_namespace, decode_record};
+use crate::tables::{Key, Table, View, decode_record, keys};
 use crate::task::{NotifyRule, NotifyTarget, Policy};
 use crate::text::closest_match;
 
@@ -44,11 +44,11 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
     if Config::read(&*ctx.staged)?.default_channels().iter().any(|used| used == name) {
         return Err(Rejection::wrong_state(what, "a default of the cluster", "change the setting notify first").into());
     }
-    let (from, to) = Key::namespaces_range();
+    let (from, to) = keys::Namespace::all();
     for (key, value) in ctx.staged.scan(Table::Access, &from, &to, NAMESPACES_MAX as usize)? {
         let namespace: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value)?;
         if namespace.rules.notify.iter().any(|used| used == name) {
-            let state = format!("a default of namespace {:?}", decode_namespace(&key).unwrap_or_default());
+            let state = format!("a default of namespace {:?}", keys::Namespace::decode(&key).unwrap_or_default());
             return Err(Rejection::wrong_state(what, state, "change its rule notify first").into());
         }
     }

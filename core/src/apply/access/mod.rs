@@ -20,7 +20,7 @@ use crate::codec::Kind;
 use crate::command::{AccessChange, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
-use crate::tables::{Key, Table, View, decode_access_token};
+use crate::tables::{Key, Table, View, decode_trailing_number, keys};
 
 pub(super) fn apply_change<V: View>(
     ctx: &mut ApplyContext<'_, V>,
@@ -146,10 +146,10 @@ impl<V: View> ApplyContext<'_, V> {
     /// Deletes tokens that expired long ago, in bounded steps. Returns their number.
     pub(super) fn prune_expired_tokens(&mut self) -> Result<u64, StorageFault> {
         let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
-        let (from, to) = Key::token_expiries_range_until(until);
+        let (from, to) = keys::TokenExpiry::until(until);
         let expired = self.staged.scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
         for (key, _) in &expired {
-            let id = decode_access_token(key)
+            let id = decode_trailing_number(key)
                 .ok_or_else(|| StorageFault::Inconsistent("invalid key of an expiry".into()))?;
             let Some(token) = self.access_token(id)? else {
                 return Err(StorageFault::Inconsistent(format!("expired token {id} has no record")));

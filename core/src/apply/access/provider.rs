@@ -9,7 +9,7 @@ use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
-use crate::tables::{Key, Table, View, decode_access_token};
+use crate::tables::{Key, Table, View, decode_trailing_number, keys};
 use crate::{limits, validate};
 
 pub(super) fn set<V: View>(
@@ -22,7 +22,7 @@ pub(super) fn set<V: View>(
     secret.map_or(Ok(()), check_size)?;
     let old: Provider = ctx.get(&Key::Provider(name), Kind::Provider)?.unwrap_or_default();
     require_generation(name, &old, new.generation.wrapping_sub(1))?;
-    let ((from, to), most) = (Key::providers_range(), limits::PROVIDERS_MAX);
+    let ((from, to), most) = (keys::Provider::all(), limits::PROVIDERS_MAX);
     if old.generation == 0 && ctx.staged.scan(Table::Access, &from, &to, most)?.len() >= most {
         return Err(Rejection::invalid("name", format!("there are {most} providers, which is the maximum")).into());
     }
@@ -94,7 +94,7 @@ pub(super) fn sign_on<V: View>(
 
 /// Revokes the oldest tokens of a person, so that there is room for one more.
 fn make_room_for_token<V: View>(ctx: &mut ApplyContext<'_, V>, person: &Person) -> Result<(), StorageFault> {
-    let ids = token_ids(ctx, &[&person.provider, &person.subject])?;
+    let ids = token_ids(ctx, &person.provider, Some(&person.subject))?;
     for id in ids.into_iter().rev().skip(limits::PERSON_TOKENS_MAX - 1) {
         if let Some(token) = ctx.access_token(id)? {
             ctx.remove_token(id, &token);
@@ -109,7 +109,7 @@ fn revoke_tokens<V: View>(
     provider: &str,
     is_affected: impl Fn(&Person) -> bool,
 ) -> Result<(), StorageFault> {
-    for id in token_ids(ctx, &[provider])? {
+    for id in token_ids(ctx, provider, None)? {
         if let Some(token) = ctx.access_token(id)?
             && token.person.as_ref().is_some_and(&is_affected)
         {
@@ -119,10 +119,14 @@ fn revoke_tokens<V: View>(
     Ok(())
 }
 
-fn token_ids<V: View>(ctx: &ApplyContext<'_, V>, prefix: &[&str]) -> Result<Vec<u64>, StorageFault> {
-    let (from, to) = Key::person_tokens_range(prefix);
+fn token_ids<V: View>(
+    ctx: &ApplyContext<'_, V>,
+    provider: &str,
+    subject: Option<&str>,
+) -> Result<Vec<u64>, StorageFault> {
+    let (from, to) = keys::PersonToken::with(provider).matching(subject);
     let keys = ctx.staged.scan(Table::Access, &from, &to, limits::ACCESS_TOKENS_MAX as usize)?;
-    Ok(keys.iter().filter_map(|(key, _)| decode_access_token(key)).collect())
+    Ok(keys.iter().filter_map(|(key, _)| decode_trailing_number(key)).collect())
 }
 
 fn find<V: View>(ctx: &ApplyContext<'_, V>, name: &str) -> Result<Provider, HandlerError> {

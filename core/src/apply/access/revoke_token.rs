@@ -4,8 +4,7 @@ use crate::access::Principal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
-use crate::tables::{Key, Table, View};
-use crate::time::Timestamp;
+use crate::tables::{Table, View, keys};
 
 pub(super) fn revoke<V: View>(ctx: &mut ApplyContext<'_, V>, id: u64) -> Result<Reply, HandlerError> {
     let Some(token) = ctx.access_token(id)? else {
@@ -22,9 +21,7 @@ pub(super) fn revoke_all_others<V: View>(ctx: &mut ApplyContext<'_, V>) -> Resul
         Principal::Leader | Principal::Key { .. } => None,
     };
     // Several range deletions cost more than one, but this command is rare.
-    for (from, to) in
-        [Key::access_tokens_range(0), Key::token_expiries_range_until(Timestamp::MAX), Key::person_tokens_range(&[])]
-    {
+    for (from, to) in [keys::AccessToken::all(), keys::TokenExpiry::all(), keys::PersonToken::all()] {
         ctx.staged.delete_range(Table::Access, from, to);
     }
     ctx.meta.access_tokens = 0;

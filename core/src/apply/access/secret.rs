@@ -5,7 +5,7 @@ use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::Rejection;
-use crate::tables::{Key, Table, View};
+use crate::tables::{Key, Table, View, keys};
 use crate::{limits, validate};
 
 pub(super) fn set<V: View>(
@@ -38,7 +38,7 @@ pub(super) fn store<V: View>(
         return Err(version_conflict(name, version, next));
     }
     if old.is_none() {
-        let (from, to) = Key::secrets_range(namespace);
+        let (from, to) = keys::Secret::with(namespace).all();
         let most = limits::SECRETS_MAX;
         let in_namespace = ctx.staged.scan(Table::Access, &from, &to, most)?.len();
         if in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX {

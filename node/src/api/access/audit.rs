@@ -10,7 +10,7 @@ use crate::{state, status};
 use sched_core::access::{AuditLine, first_line_since};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
-use sched_core::tables::{AuditLogPart, AuditLogPosition, Key, Table, View, decode_record};
+use sched_core::tables::{AuditLogPart, AuditLogPosition, Table, View, decode_record, keys};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::access::audit_line_to_wire;
 use sched_proto::convert::from_wire;
@@ -112,7 +112,7 @@ impl Query {
         if first >= head.next {
             return Ok(Vec::new());
         }
-        let (from, to) = Key::audit_range_from(log, first);
+        let (from, to) = keys::Audit::with(log).starting_at(first);
         let pairs = view.scan(Table::Audit, &from, &to, self.limit)?;
         let decode = |(number, (key, value)): (u64, &(Vec<u8>, Vec<u8>))| {
             let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;

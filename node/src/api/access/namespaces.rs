@@ -12,7 +12,7 @@ use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::NAMESPACES_MAX;
-use sched_core::tables::{Key, Table, View, decode_namespace, decode_record, read_record};
+use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
 use sched_proto::convert::access::{namespace_to_wire, rules_from_wire};
 use sched_proto::v1::{
     DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceReply,
@@ -57,12 +57,12 @@ pub(super) async fn list(
     read_barrier(api).await?;
     let view = api.replica.view();
     caller.authorize(&view, Call::ListNamespaces)?;
-    let (from, to) = Key::namespaces_range();
+    let (from, to) = keys::Namespace::all();
     let most = usize::try_from(NAMESPACES_MAX).unwrap_or(usize::MAX);
     let mut namespaces = Vec::new();
     for (key, value) in view.scan(Table::Access, &from, &to, most).or_stop() {
         let namespace: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value).or_stop();
-        namespaces.push(namespace_to_wire(decode_namespace(&key).unwrap_or_default(), &namespace));
+        namespaces.push(namespace_to_wire(keys::Namespace::decode(&key).unwrap_or_default(), &namespace));
     }
     Ok(ListNamespacesReply { namespaces })
 }

@@ -16,7 +16,7 @@ use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
-use sched_core::tables::{Key, View, decode_secret, read_record};
+use sched_core::tables::{Key, View, keys, read_record};
 use sched_core::{Rejection, StorageFault, hash, validate};
 use sched_proto::convert::access::{explicit_allow_list_from_wire, secret_to_wire};
 use sched_proto::v1::{
@@ -166,11 +166,11 @@ fn list_visible_secrets(
     namespace: Option<&str>,
     is_locked: impl Fn(&Secret) -> bool,
 ) -> Result<Vec<SecretInfo>, StorageFault> {
-    let range = namespace.map_or_else(Key::all_secrets_range, Key::secrets_range);
+    let range = keys::Secret::matching(namespace);
     let mut secrets = Vec::new();
     state::for_each_secret(view, range, |key, secret| {
         let (namespace, name) =
-            decode_secret(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
+            keys::Secret::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
         if sched_core::text::is_valid_name(namespace) && access.can_access_namespace(namespace) {
             secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
         }

@@ -13,7 +13,7 @@ use sched_core::access::{AccessToken, Principal};
 use sched_core::call::Call;
 use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command, Reply};
-use sched_core::tables::{Key, Table, View, decode_access_token, decode_record};
+use sched_core::tables::{Table, View, decode_record, keys};
 use sched_core::{Rejection, StorageFault};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
 use sched_proto::v1::{
@@ -92,14 +92,14 @@ pub(super) async fn list(
     read_barrier(api).await?;
     let view = api.replica.view();
     caller.authorize(&view, Call::ListTokens)?;
-    let (from, to) = Key::access_tokens_range(call.after.saturating_add(1));
+    let (from, to) = keys::AccessToken::starting_at(call.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();
     let more = pairs.len() > limit;
     pairs.truncate(limit);
     let mut tokens = Vec::with_capacity(pairs.len());
     for (key, value) in &pairs {
         let token: AccessToken = decode_record(Table::Access, key, Kind::AccessToken, value).or_stop();
-        let id = decode_access_token(key).ok_or_else(|| StorageFault::Inconsistent("key of a token".into()));
+        let id = keys::AccessToken::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a token".into()));
         tokens.push(token_to_wire(id.or_stop(), &token));
     }
     Ok(ListTokensReply { tokens, more })

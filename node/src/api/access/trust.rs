@@ -26,7 +26,7 @@ use sched_core::access::ClusterKeyRecord;
 use sched_core::call::Call;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::CLUSTER_KEYS_MAX;
-use sched_core::tables::{Key, View};
+use sched_core::tables::{View, keys};
 use sched_core::{NodeId, Rejection, StorageFault};
 use sched_proto::v1::{ClusterKeyInfo, GetTrustRequest, RotateKeyRequest, TrustReply};
 use sched_trust::{ClusterKey, Fingerprint};
@@ -73,7 +73,7 @@ fn build_trust_reply(view: &impl View, members: &[NodeId]) -> Result<TrustReply,
 /// Counts the secrets that are not encrypted with the key of this epoch.
 fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, StorageFault> {
     let mut left = 0;
-    state::for_each_secret(view, Key::all_secrets_range(), |_, secret| {
+    state::for_each_secret(view, keys::Secret::all(), |_, secret| {
         left += u64::from(secret.value.epoch != epoch);
         Ok(())
     })?;

@@ -13,7 +13,7 @@ use sched_core::ids::{RunId, TaskId};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::plan::WorkerRequirements;
 use sched_core::run::PARENT_CLASS;
-use sched_core::tables::{Key, ReadyPosition, Table, View, decode_ready_list_key};
+use sched_core::tables::{Key, ReadyPosition, Table, View, keys};
 use sched_core::{StorageFault, Timestamp};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap, HashMap, VecDeque};
@@ -111,7 +111,7 @@ fn to_ready_position((class, priority): PartitionId, (due, run): SortKey) -> Rea
 }
 
 fn decode_ready_key(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
-    decode_ready_list_key(key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))
+    keys::Ready::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))
 }
 
 fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> {

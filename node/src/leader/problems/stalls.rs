@@ -17,7 +17,7 @@ use sched_core::reason::RunReason;
 use sched_core::report::{Incident, Report};
 use sched_core::run::WaitReason::{Blocked, Delayed, Ready, Successor};
 use sched_core::run::{Attempt, AttemptEnd, Run, RunState};
-use sched_core::tables::{Key, Pair, Table, View};
+use sched_core::tables::{Pair, Table, View, keys};
 use sched_core::text::shortened_to;
 use sched_core::{StorageFault, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -159,7 +159,7 @@ fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, Stora
         (RunState::Pending(Delayed { until }), [.., last]) => is_snooze_near(last, until.max(now)),
         (RunState::Running { session, .. }, [only]) if only.is_prefetched => {
             let slots = state::session(view, session)?.map_or(0, |session| session.slots as usize);
-            let (from, to) = Key::session_runs_range(session);
+            let (from, to) = keys::Running::with(session).all();
             view.scan(Table::Running, &from, &to, slots + 1)?.len() > slots
         }
         (RunState::Running { .. }, [.., previous, last]) => is_snooze_near(previous, last.assigned_at),

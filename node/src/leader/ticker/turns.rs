@@ -8,7 +8,7 @@
 
 use super::{EarliestDueByPriority, decode_entry, read_waiting_status};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
-use sched_core::tables::{Key, Table, View, WaitingEntry};
+use sched_core::tables::{Table, View, WaitingEntry, keys};
 use sched_core::{StorageFault, Timestamp};
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ impl Turns {
     ) -> Result<Vec<WaitingEntry>, StorageFault> {
         let (position, mut front, mut keys) = (self.position.take(), None, Vec::new());
         for (&priority, &head) in heads.iter().rev() {
-            let [from, mut to] = [head, now.plus_millis(1)].map(|at| Key::waiting_range_from(priority, at).0);
+            let [from, mut to] = [head, now.plus_millis(1)].map(|at| keys::Waiting::with(priority).starting_at(at).0);
             if front.is_none() {
                 front = view.scan(Table::Waiting, &from, &to, 1)?.pop();
             }

@@ -9,8 +9,8 @@ use sched_core::ledger::{LedgerLine, LedgerLineContent, SpoolFailure};
 use sched_core::reason::NoRunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{
-    Key, Pair, ReadyPosition, SchedulerMetadata, Table, View, decode_ready_list_key, decode_record, decode_task,
-    decode_waiting_queue_key, read_record, scan_waiting_queue,
+    Key, Pair, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_waiting_queue_key, keys,
+    read_record, scan_waiting_queue,
 };
 use sched_core::task::{NextRun, Task, TaskState, TaskStatus};
 use sched_core::{StorageFault, Timestamp};
@@ -77,7 +77,7 @@ fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<Strin
         return Ok(Some(format!("{what:?} is due since {due}")));
     }
     for (key, _) in view.scan(Table::Ready, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
-        if let Some(ReadyPosition { due, run: id, .. }) = decode_ready_list_key(&key)
+        if let Some(ReadyPosition { due, run: id, .. }) = keys::Ready::decode(&key)
             && due < late
         {
             return Ok(Some(format!("{id} is ready since {due}")));
@@ -125,7 +125,7 @@ pub(crate) fn check_acknowledged_tasks(
     let mut marks: BTreeMap<String, Vec<TaskId>> = BTreeMap::new();
     for (key, value) in view.scan(Table::Tasks, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
         let task: Task = decode_record(Table::Tasks, &key, Kind::Task, &value)?;
-        if let Some(id) = decode_task(&key) {
+        if let Some(id) = keys::Task::decode(&key) {
             marks.entry(task.spec.description).or_default().push(id);
         }
     }
@@ -230,7 +230,7 @@ fn check_first_due_time(
 }
 
 fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, StorageFault> {
-    let (from, to) = Key::ledger_range(id, 0);
+    let (from, to) = keys::Ledger::with(id).all();
     view.scan(Table::Ledger, &from, &to, RECORDS_MAX)
 }
 

@@ -1,0 +1,263 @@
+//! The parts of which keys consist, and ranges of keys that begin with the same parts.
+//!
+//! The bytes of a part sort like its values, and no part is a prefix of another of its type. Keys therefore sort by their parts, and
+//! all keys with the same first parts are neighbours.
+
+use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
+use crate::tables::audit::AuditLogPart;
+use crate::task::RunOutcome;
+use crate::time::Timestamp;
+use std::marker::PhantomData;
+
+/// More bytes than any key without a string has.
+pub(super) const KEY_CAPACITY: usize = 40;
+
+/// The bounds of a scan. The first is included, and the second is not.
+pub type KeyRange = (Vec<u8>, Vec<u8>);
+
+/// An entry of the waiting queue.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum WaitingEntry {
+    /// A task's next occurrence, or the end of its pause.
+    Task(TaskId),
+    /// A delayed run.
+    Run(RunId),
+}
+
+/// The place of a run in the ready list, which is ordered by these fields.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ReadyPosition {
+    /// See [`crate::run::Run::worker_requirements_key`].
+    pub class: u64,
+    /// The highest comes first. A run that yields has a lower one than any task.
+    pub priority: i8,
+    /// Due time.
+    pub due: Timestamp,
+    /// Run.
+    pub run: RunId,
+}
+
+/// A list of tasks by time.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum TaskList {
+    /// Tasks that need attention, see [`TaskStatus::failing_since`](crate::task::TaskStatus::failing_since).
+    Failing = 1,
+    /// Tasks that missed an occurrence by accident, by the time at which the newest one was recorded.
+    Missed = 2,
+    /// Paused tasks, by the beginning of the pause.
+    Paused = 3,
+    /// Tasks in the state FAILED, by their end.
+    Failed = 4,
+    /// Tasks in the state TERMINATED, by their end.
+    Terminated = 5,
+}
+
+impl TaskList {
+    /// All lists.
+    pub const ALL: [TaskList; 5] =
+        [TaskList::Failing, TaskList::Missed, TaskList::Paused, TaskList::Failed, TaskList::Terminated];
+}
+
+/// A value that can be part of a key.
+pub trait KeyPart<'a>: Sized {
+    /// Appends the value to a key.
+    fn write(self, key: &mut Vec<u8>);
+
+    /// Takes a value from the front of the bytes.
+    fn read(bytes: &mut &'a [u8]) -> Option<Self>;
+}
+
+macro_rules! integer_parts {
+    ($($type:ty),*) => {$(
+        impl KeyPart<'_> for $type {
+            #[inline]
+            fn write(self, key: &mut Vec<u8>) {
+                key.extend_from_slice(&self.to_be_bytes());
+            }
+
+            #[inline]
+            fn read(bytes: &mut &[u8]) -> Option<Self> {
+                let (first, rest) = bytes.split_first_chunk()?;
+                *bytes = rest;
+                Some(Self::from_be_bytes(*first))
+            }
+        }
+    )*};
+}
+
+integer_parts!(u8, u32, u64, u128);
+
+/// Stores a struct as its fields, in the given order.
+macro_rules! struct_parts {
+    ($($type:ident { $($field:tt),* })*) => {$(
+        impl KeyPart<'_> for $type {
+            #[inline]
+            fn write(self, key: &mut Vec<u8>) {
+                $(self.$field.write(key);)*
+            }
+
+            #[inline]
+            fn read(bytes: &mut &[u8]) -> Option<Self> {
+                Some(Self { $($field: KeyPart::read(bytes)?),* })
+            }
+        }
+    )*};
+}
+
+struct_parts! {
+    TaskId { 0 }
+    RunId { task, number }
+    AttemptToken { index, position }
+    SessionId { 0 }
+    ReadyPosition { class, priority, due, run }
+}
+
+/// Stores one of a few values as its number, in one byte.
+macro_rules! enum_parts {
+    ($($type:ty: $values:expr;)*) => {$(
+        impl KeyPart<'_> for $type {
+            fn write(self, key: &mut Vec<u8>) {
+                key.push(self as u8);
+            }
+
+            fn read(bytes: &mut &[u8]) -> Option<Self> {
+                let number = u8::read(bytes)?;
+                $values.into_iter().find(|value| *value as u8 == number)
+            }
+        }
+    )*};
+}
+
+enum_parts! {
+    bool: [false, true];
+    RunOutcome: [Self::Finished, Self::Failed];
+    AuditLogPart: [Self::Cluster, Self::Tasks];
+    TaskList: Self::ALL;
+}
+
+/// A priority. The highest sorts first: -128..=127 becomes 255..=0.
+impl KeyPart<'_> for i8 {
+    fn write(self, key: &mut Vec<u8>) {
+        key.push((127 - i16::from(self)) as u8);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        Some((127 - i16::from(u8::read(bytes)?)) as i8)
+    }
+}
+
+/// The sign bit is flipped, so that instants before 1970 sort first.
+impl KeyPart<'_> for Timestamp {
+    fn write(self, key: &mut Vec<u8>) {
+        ((self.as_millis() ^ i64::MIN) as u64).write(key);
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        Some(Self::from_millis((u64::read(bytes)? as i64) ^ i64::MIN))
+    }
+}
+
+/// A zero ends the string. Names with control characters are rejected on submit, so no name contains one.
+impl<'a> KeyPart<'a> for &'a str {
+    fn write(self, key: &mut Vec<u8>) {
+        key.extend_from_slice(self.as_bytes());
+        key.push(0);
+    }
+
+    fn read(bytes: &mut &'a [u8]) -> Option<Self> {
+        let (string, rest) = bytes.split_at(bytes.iter().position(|byte| *byte == 0)?);
+        *bytes = &rest[1..];
+        str::from_utf8(string).ok()
+    }
+}
+
+/// No name is empty, so the empty string stands for `None`.
+impl<'a> KeyPart<'a> for Option<&'a str> {
+    fn write(self, key: &mut Vec<u8>) {
+        self.unwrap_or_default().write(key);
+    }
+
+    fn read(bytes: &mut &'a [u8]) -> Option<Self> {
+        <&str>::read(bytes).map(|name| (!name.is_empty()).then_some(name))
+    }
+}
+
+impl KeyPart<'_> for WaitingEntry {
+    fn write(self, key: &mut Vec<u8>) {
+        match self {
+            Self::Task(id) => {
+                key.push(1);
+                id.write(key);
+            }
+            Self::Run(id) => {
+                key.push(2);
+                id.write(key);
+            }
+        }
+    }
+
+    fn read(bytes: &mut &[u8]) -> Option<Self> {
+        match u8::read(bytes)? {
+            1 => TaskId::read(bytes).map(Self::Task),
+            2 => RunId::read(bytes).map(Self::Run),
+            _ => None,
+        }
+    }
+}
+
+/// The first parts of a key. `Rest` lists the types of the missing parts as nested pairs, so the compiler checks each part that is added.
+#[derive(Debug)]
+pub struct KeyPrefix<Rest>(Vec<u8>, PhantomData<Rest>);
+
+impl<Rest> KeyPrefix<Rest> {
+    pub(super) fn new(tag: &[u8]) -> Self {
+        let mut bytes = Vec::with_capacity(KEY_CAPACITY);
+        bytes.extend_from_slice(tag);
+        Self(bytes, PhantomData)
+    }
+
+    /// Returns the range of all keys with this prefix.
+    pub fn all(self) -> KeyRange {
+        let end = end_of_prefix(self.0.clone());
+        (self.0, end)
+    }
+}
+
+impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
+    /// Adds the next part.
+    pub fn with(mut self, part: Next) -> KeyPrefix<Rest> {
+        part.write(&mut self.0);
+        KeyPrefix(self.0, PhantomData)
+    }
+
+    /// Returns the range of the keys with this next part, or with any if it is `None`.
+    pub fn matching(self, part: Option<Next>) -> KeyRange {
+        match part {
+            Some(part) => self.with(part).all(),
+            None => self.all(),
+        }
+    }
+
+    /// Returns the range of the keys whose next part is `first` or sorts after it.
+    pub fn starting_at(self, first: Next) -> KeyRange {
+        let end = end_of_prefix(self.0.clone());
+        (self.with(first).0, end)
+    }
+
+    /// Returns the range of the keys whose next part is `last` or sorts before it.
+    pub fn until(self, last: Next) -> KeyRange {
+        (self.0.clone(), end_of_prefix(self.with(last).0))
+    }
+}
+
+/// Returns a bound after all keys with this prefix, and before all later keys.
+pub(super) fn end_of_prefix(mut prefix: Vec<u8>) -> Vec<u8> {
+    while let Some(last) = prefix.pop() {
+        if last < u8::MAX {
+            prefix.push(last + 1);
+            return prefix;
+        }
+    }
+    vec![u8::MAX; KEY_CAPACITY]
+}
