@@ -94,7 +94,6 @@ calls! {
     // call            role       scope      effect   answered length  purpose
     Submit          => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
     SubmitMany      => Submitter, Namespace, Changes, Leader,  Short,  "submit tasks";
-    SubmitStream    => Submitter, Namespace, Changes, Leader,  Stream, "submit tasks";
     Update          => Submitter, Namespace, Changes, Leader,  Short,  "change tasks";
     Dequeue         => Submitter, Namespace, Changes, Leader,  Short,  "dequeue tasks";
     Move            => Submitter, Namespace, Changes, Leader,  Short,  "move tasks";

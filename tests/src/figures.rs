@@ -1,14 +1,15 @@
 //! Measures the promised figures on a cluster of three nodes. `bench` uses it in full, a test in short.
 
+use crate::keys::Link;
 use crate::load::{Arrival, Enqueue, Lateness, Report, SubmitMode};
 use crate::{Cluster, binaries, http, promptly, tasks};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
+use sched_proto::v1::scheduler_client::SchedulerClient;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 use tokio::process::Command;
 use tokio::task::JoinSet;
-use tokio_stream::StreamExt;
 use tokio_util::sync::CancellationToken;
 
 /// Concurrent writers.
@@ -19,8 +20,10 @@ pub const PAYLOAD_BYTES: usize = 256;
 const CONNECTIONS: usize = 8;
 /// Runs due per second for measuring lateness.
 pub const RUNS_PER_SECOND: f64 = 200.0;
-/// Parallel streams that submit many tasks.
-const STREAMS: usize = 8;
+/// Parallel callers that submit many tasks.
+const BATCH_CALLERS: usize = 8;
+/// Tasks in each of their calls.
+pub const BATCH_TASKS: usize = 128;
 /// Enqueues per second beside other work.
 pub const BACKGROUND_ENQUEUES_PER_SECOND: f64 = 200.0;
 /// How long enqueues are watched before and during backups, in each round.
@@ -37,7 +40,7 @@ const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn measure_enqueues(cluster: &Cluster, name: &str, way: SubmitMode, duration: Duration) -> Result<Report> {
     let callers = match way {
         SubmitMode::Unary => WRITERS,
-        SubmitMode::Batch(size) | SubmitMode::Stream(size) => WRITERS / size,
+        SubmitMode::Batch(size) => WRITERS / size,
     };
     closed_load(cluster, callers, way, duration).await?.run(name).await
 }
@@ -195,7 +198,7 @@ pub async fn fill_queue(cluster: &Cluster, count: usize) -> Result<u64> {
     submit_all(cluster, count, move |_| tasks::task(tasks::schedule_at(due), tasks::sample(0, PAYLOAD_BYTES))).await
 }
 
-/// Submits the tasks that `make` returns for the numbers below `count`, and returns the highest id. It uses streams, the fastest way.
+/// Submits the tasks that `make` returns for the numbers below `count`, and returns the highest id. It uses batches, the fastest way.
 ///
 /// # Errors
 /// A task was rejected.
@@ -205,38 +208,40 @@ pub async fn submit_all(
     make: impl Fn(usize) -> v1::TaskSpec + Clone + Send + 'static,
 ) -> Result<u64> {
     let api = cluster.nodes[cluster.leader().await?].api();
-    let mut streams = JoinSet::new();
-    for first in 0..STREAMS.min(count) {
-        let (mut api, make) = (api.clone(), make.clone());
-        streams.spawn(async move {
-            let numbers = (first..count).step_by(STREAMS);
-            let expected = numbers.len();
-            // The iterator creates each task when the node reads it.
-            let requests = numbers.map(move |number| v1::SubmitStreamRequest {
-                seq: number as u64,
-                item: Some(tasks::submit_request(make(number))),
-            });
-            let replies = api.submit_stream(tokio_stream::iter(requests)).await;
-            let mut replies = replies.context("submitting many tasks")?.into_inner();
-            let (mut accepted, mut last) = (0, 0);
-            while let Some(reply) = replies.next().await {
-                match reply?.result.and_then(|result| result.result) {
-                    Some(v1::submit_result::Result::Accepted(reply)) => {
-                        accepted += 1;
-                        last = last.max(reply.id);
-                    }
-                    refused => anyhow::bail!("a task was not accepted: {refused:?}"),
-                }
+    let mut callers = JoinSet::new();
+    for first in 0..BATCH_CALLERS.min(count) {
+        let (api, make) = (api.clone(), make.clone());
+        callers.spawn(async move {
+            let numbers: Vec<_> = (first..count).step_by(BATCH_CALLERS).collect();
+            let mut last = 0;
+            for batch in numbers.chunks(BATCH_TASKS) {
+                let specs = batch.iter().copied().map(&make).collect();
+                last = last.max(submit_batch(api.clone(), specs).await?);
             }
-            ensure!(accepted == expected, "{accepted} of {expected} tasks were answered");
             anyhow::Ok(last)
         });
     }
     let mut last = 0;
-    while let Some(of_stream) = streams.join_next().await {
-        last = last.max(of_stream.context("a stream panicked")??);
+    while let Some(of_caller) = callers.join_next().await {
+        last = last.max(of_caller.context("a caller panicked")??);
     }
     Ok(last)
+}
+
+/// Submits tasks in one call, and returns the highest id.
+///
+/// # Errors
+/// A task was rejected.
+pub async fn submit_batch(mut api: SchedulerClient<Link>, specs: Vec<v1::TaskSpec>) -> Result<u64> {
+    let expected = specs.len();
+    let items = specs.into_iter().map(tasks::submit_request).collect();
+    let reply = api.submit_many(v1::SubmitManyRequest { items }).await.context("submitting many tasks")?;
+    let results = reply.into_inner().results;
+    ensure!(results.len() == expected, "{} of {expected} tasks were answered", results.len());
+    results.into_iter().try_fold(0, |last, result| match result.result {
+        Some(v1::submit_result::Result::Accepted(reply)) => Ok(reply.id.max(last)),
+        refused => anyhow::bail!("a task was not accepted: {refused:?}"),
+    })
 }
 
 /// Kills and restarts nodes, and returns the seconds until the first of them answers a call.

@@ -62,8 +62,8 @@ impl FakeCluster {
         cluster
     }
 
-    /// Answers a call with a function from now on. A repeated request key gets the first reply. The items of `SubmitMany` and
-    /// `SubmitStream` are calls of `Submit`.
+    /// Answers a call with a function from now on. A repeated request key gets the first reply. The items of `SubmitMany` are
+    /// calls of `Submit`.
     pub fn set_handler<R: UnaryRpc>(&self, mut answer: impl FnMut(R) -> Result<R::Reply, Failure> + Send + 'static) {
         self.set_stream_handler(move |request| Ok(vec![Ok(answer(request)?)]));
     }

@@ -115,23 +115,12 @@ impl Node {
             return Err(status_from_failure(&failure(v1::FailureKind::Unauthenticated, "the token was revoked")));
         }
         let mut requests = request.into_inner();
-        if call == Call::SubmitStream {
-            let replies = requests.then(move |request| self.clone().answer_item(request));
-            return Ok(Response::new(replies.boxed()));
-        }
         let replies = self.answer(call, requests.message().await?.unwrap_or_default()).await?;
         let mut response = Response::new(stream::iter(replies).boxed());
         if let Some(leader) = self.state.lock().leader_address() {
             metadata::set_leader(response.metadata_mut(), &leader);
         }
         Ok(response)
-    }
-
-    async fn answer_item(self, request: Result<Bytes, Status>) -> Result<Bytes, Status> {
-        let v1::SubmitStreamRequest { seq, item } = decode(request?)?;
-        let replies = self.answer(Call::Submit, item.unwrap_or_default().encode_to_vec().into()).await;
-        let result = Some(submit_result(replies)?);
-        Ok(v1::SubmitStreamReply { seq, result }.encode_to_vec().into())
     }
 
     /// Notes a call, and answers it with the fault that is due.

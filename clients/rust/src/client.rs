@@ -5,7 +5,6 @@ use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
 use crate::logs::{LogStream, LogsQuery};
-use crate::pipeline::Pipeline;
 use crate::request::{Page, Submission, WaitOutcome, WaitSubject, generate_request_key, validate_caller_request_key};
 use bytes::Bytes;
 use prost::Message as _;
@@ -154,11 +153,6 @@ impl Client {
 
     pub(crate) fn protocol_error(&self, problem: &str) -> ClientError {
         self.caller.protocol_error(problem.to_owned())
-    }
-
-    /// Returns a pipeline for many concurrent submitters over one stream.
-    pub fn pipeline(&self) -> Pipeline {
-        Pipeline::start(self.caller.clone())
     }
 
     /// Removes a task from the queue; `kill` also cancels its live runs.

@@ -11,7 +11,7 @@ tokio::task_local! {
 
 /// Makes the calls of a future within a trace. The tasks and runs that they create belong to it, and so do the calls of those runs.
 ///
-/// Calls of a [`Pipeline`](crate::Pipeline) and of tasks that the future spawns are not included.
+/// Calls of tasks that the future spawns are not included.
 pub fn with_trace<F: Future>(trace: TraceContext, calls: F) -> impl Future<Output = F::Output> {
     CURRENT_TRACE.scope(trace, calls)
 }

@@ -71,16 +71,16 @@ async fn permission_error_includes_advice() {
 }
 
 #[tokio::test]
-async fn a_pipeline_with_a_revoked_token_is_refused_at_once() {
+async fn a_batch_with_a_revoked_token_is_refused_at_once() {
     use sched_client::{Submission, task};
     use sched_core::schedule::Schedule;
     use sched_proto::action::{Action, SampleAction};
     let cluster = FakeCluster::start(1);
     let unknown = Token::new(admin_token().cluster, 9, Secret::generate().expect("random numbers"));
-    let pipeline = client(&cluster, unknown).pipeline();
+    let client = client(&cluster, unknown);
     let began = Instant::now();
     let sample = task(Schedule::Manual, Action::Sample(SampleAction::default())).expect("valid");
-    let error = pipeline.submit(&Submission::new(sample)).await.expect_err("refused");
+    let error = client.submit_many(&[Submission::new(sample)]).await.expect_err("refused");
     assert_eq!(error.refusal(), Some(v1::FailureKind::Unauthenticated), "{error}");
     assert!(began.elapsed() < Duration::from_secs(3), "{:?}", began.elapsed());
 }

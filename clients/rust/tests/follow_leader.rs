@@ -310,31 +310,28 @@ async fn a_long_stream_of_tasks_is_submitted_in_order() {
 }
 
 #[tokio::test]
-async fn pipeline_answers_every_submitter_despite_faults() {
+async fn batch_has_a_reply_for_every_task_despite_faults() {
     let cluster = accepting_cluster(3);
     cluster.set_leader(Some(1));
     let full = v1::Failure { retry_after_ms: 1, ..failure(v1::FailureKind::Overloaded, "full") };
     cluster.inject_node_faults(1, [Fault::AnswerBroken, Fault::Refuse(full), Fault::AnswerLost]);
-    let pipeline = client(&cluster).pipeline();
-    let submitters = (0..200).map(|n| {
-        let pipeline = pipeline.clone();
-        async move { pipeline.submit(&named_submission(&format!("task-{n}"))).await.map(|reply| reply.name) }
-    });
-    for (n, name) in futures::future::join_all(submitters).await.into_iter().enumerate() {
-        assert_eq!(name.expect("accepted"), Some(format!("task-{n}")));
+    let client = client(&cluster);
+    let batch: Vec<_> = (0..200).map(|n| named_submission(&format!("task-{n}"))).collect();
+    for (n, reply) in client.submit_many(&batch).await.expect("answered").into_iter().enumerate() {
+        assert_eq!(reply.expect("accepted").name, Some(format!("task-{n}")));
     }
     assert_eq!(accepted_count(&cluster), 200);
-    let taken = pipeline.submit(&named_submission("task-7")).await.expect_err("taken");
+    let taken = client.submit(named_submission("task-7")).await.expect_err("taken");
     assert_eq!(taken.refusal(), Some(v1::FailureKind::NameTaken));
 }
 
 #[tokio::test]
-async fn pipeline_without_a_leader_fails_at_the_deadline() {
+async fn batch_without_a_leader_fails_at_the_deadline() {
     let cluster = accepting_cluster(2);
     cluster.set_leader(None);
-    let pipeline = client(&cluster).pipeline();
+    let client = client(&cluster);
     let began = std::time::Instant::now();
-    let error = pipeline.submit(&sample_submission()).await.expect_err("nobody leads");
+    let error = client.submit_many(&[sample_submission()]).await.expect_err("nobody leads");
     assert!(error.is_unreachable());
     assert!(error.to_string().contains("knows no leader"), "{error}");
     assert!(began.elapsed() < options().deadline * 2);

@@ -27,7 +27,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
     let next = NextRun::Never;
     let access = |change| Command::Access(Box::new(change));
     Some(match call {
-        Call::Submit | Call::SubmitMany | Call::SubmitStream => submit(&namespace),
+        Call::Submit | Call::SubmitMany => submit(&namespace),
         Call::Update => {
             let Command::Submit { spec, policy, .. } = submit(&namespace) else { unreachable!("a submit") };
             Command::Update { task, generation: 1, spec, policy, next: None, due: None }

@@ -167,7 +167,6 @@ mod tests {
     #[test]
     fn only_streams_have_several_messages() {
         for (method, expected) in [
-            ("/sched.v1.Scheduler/SubmitStream", false),
             ("/sched.worker.v1.WorkerGateway/Connect", false),
             ("/sched.v1.Scheduler/Submit", true),
             ("/sched.v1.Scheduler/Logs", true),

@@ -14,7 +14,7 @@ use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;
 use std::pin::Pin;
 use std::sync::Arc;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Request, Response, Status};
 
 /// The scheduler service, called after leader forwarding.
 pub(super) struct SchedulerApi {
@@ -113,21 +113,8 @@ serve! {
         dismiss_problem(DismissProblemRequest) -> DismissProblemReply = problems::dismiss;
     }
 
-    type SubmitStreamStream = Pin<Box<dyn Stream<Item = Result<SubmitStreamReply, Status>> + Send>>;
     type LogsStream = Pin<Box<dyn Stream<Item = Result<LogsChunk, Status>> + Send>>;
     type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
-
-    async fn submit_stream(
-        &self,
-        request: Request<Streaming<SubmitStreamRequest>>,
-    ) -> RpcResult<Self::SubmitStreamStream> {
-        let permit = self.acquire_long_call_permit()?;
-        let (caller, requests) = split_request(request)?;
-        let principal = caller.principal;
-        let answers = submit::submit_stream(self.api.clone(), caller, requests, permit);
-        let answers = end_stream_on_revocation(self.api.shared.clone(), principal, Call::SubmitStream, answers);
-        Ok(Response::new(Box::pin(answers)))
-    }
 
     async fn logs(&self, request: Request<LogsRequest>) -> RpcResult<Self::LogsStream> {
         let permit = self.acquire_long_call_permit()?;

@@ -1,4 +1,4 @@
-//! Submission of tasks: one, several, or a stream.
+//! Submission of tasks: one or several.
 
 use super::idempotency::RequestContext;
 use super::{ApiContext, warnings};
@@ -7,10 +7,8 @@ use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
 use crate::rules::check_task;
 use crate::shared::StopOnFault;
-use crate::shares::Place;
 use crate::status;
 use crate::zones::SystemZones;
-use futures::{Stream, StreamExt, stream};
 use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
@@ -25,24 +23,18 @@ use sched_document::{Context, Document};
 use sched_proto::convert::{self, from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::{
-    Failure, FailureKind, SubmitManyReply, SubmitManyRequest, SubmitReply, SubmitRequest, SubmitResult,
-    SubmitStreamReply, SubmitStreamRequest, action::Kind, schedule::Form, submit_result,
+    Failure, FailureKind, SubmitManyReply, SubmitManyRequest, SubmitReply, SubmitRequest, SubmitResult, action::Kind,
+    schedule::Form, submit_result,
 };
 use std::sync::Arc;
-use tokio::task::yield_now;
-use tonic::{Status, Streaming};
-
-/// Maximum number of stream items per proposal. To prepare them takes some tenths of a millisecond, in which the thread does nothing else.
-const STREAM_BATCH_MAX: usize = 32;
-/// Maximum number of batches in progress per stream: as many commands as can be in flight. Beyond it, flow control slows the client down.
-const STREAM_BATCHES_MAX: usize = 16;
+use tonic::Status;
 
 /// When the run of a task for now is assigned.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AssignMode {
     /// In the entry that accepts the task, if a slot is free. Only for a single task.
     Now,
-    /// By the dispatcher. Many tasks share its entry, and a stream that its client does not read must not keep slots.
+    /// By the dispatcher, so that many tasks share its entry.
     Later,
 }
 
@@ -71,60 +63,6 @@ pub(super) async fn submit_many(
     }
     let results = submit_batch(api, caller, request.items, AssignMode::Later).await;
     Ok(SubmitManyReply { results: results.into_iter().map(to_submit_result).collect() })
-}
-
-/// Submits tasks as they arrive, and replies as results are known. `permit` is held until the stream ends.
-pub(super) fn submit_stream(
-    api: Arc<ApiContext>,
-    caller: Caller,
-    requests: Streaming<SubmitStreamRequest>,
-    permit: Place,
-) -> impl Stream<Item = Result<SubmitStreamReply, Status>> {
-    let origin = origin::current();
-    into_batches(requests)
-        .map(move |chunk| {
-            let (api, caller) = (api.clone(), caller.clone());
-            let chunk = async move { stream::iter(submit_stream_chunk(&api, &caller, chunk).await) };
-            origin::with_origin(origin, chunk)
-        })
-        .buffer_unordered(STREAM_BATCHES_MAX)
-        .flatten()
-        .map(move |reply| {
-            let _held = &permit;
-            reply
-        })
-}
-
-/// Collects what has arrived into batches. Before each batch, the other tasks of this thread run, including calls that have just arrived. A
-/// stream that never runs out of requests would otherwise prepare all its batches at once.
-fn into_batches<T>(requests: impl Stream<Item = T>) -> impl Stream<Item = Vec<T>> {
-    requests.ready_chunks(STREAM_BATCH_MAX).then(|batch| async move {
-        yield_now().await;
-        batch
-    })
-}
-
-async fn submit_stream_chunk(
-    api: &ApiContext,
-    caller: &Caller,
-    chunk: Vec<Result<SubmitStreamRequest, Status>>,
-) -> Vec<Result<SubmitStreamReply, Status>> {
-    let (mut numbers, mut items, mut broken) = (Vec::new(), Vec::new(), None);
-    for request in chunk {
-        match request {
-            Ok(request) => {
-                numbers.push(request.seq);
-                items.push(request.item.unwrap_or_default());
-            }
-            Err(status) => broken = Some(status),
-        }
-    }
-    let results = submit_batch(api, caller, items, AssignMode::Later).await;
-    let replies = numbers
-        .into_iter()
-        .zip(results)
-        .map(|(seq, item)| Ok(SubmitStreamReply { seq, result: Some(to_submit_result(item)) }));
-    replies.chain(broken.map(Err)).collect()
 }
 
 fn to_submit_result(item: Result<SubmitReply, Failure>) -> SubmitResult {
@@ -366,7 +304,6 @@ mod tests {
         Action, AtSchedule, CallerKey, CronSchedule, InSchedule, NowSchedule, RequestKey, SampleAction, TaskSpec,
         action, request_key,
     };
-    use std::sync::atomic::{AtomicUsize, Ordering};
 
     fn request(form: Form) -> SubmitRequest {
         let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key: "k".into() });
@@ -421,25 +358,6 @@ mod tests {
         assert_eq!(first_run_time(past, true), Ok(at(1_000_000_000)));
         let never = CronSchedule { expr: "0 0 30 2 *".into(), ..CronSchedule::default() };
         assert!(first_run_time(Form::Cron(never), false).is_err());
-    }
-
-    #[tokio::test]
-    async fn stream_yields_to_other_tasks_before_each_batch() {
-        let turns = Arc::new(AtomicUsize::new(0));
-        let counter = turns.clone();
-        let others = tokio::spawn(async move {
-            loop {
-                counter.fetch_add(1, Ordering::Relaxed);
-                yield_now().await;
-            }
-        });
-        let requests = stream::iter(0..5 * STREAM_BATCH_MAX);
-        let seen = into_batches(requests).map(|batch| (batch.len(), turns.load(Ordering::Relaxed)));
-        let seen: Vec<_> = seen.collect().await;
-        others.abort();
-        assert_eq!(seen.len(), 5, "{seen:?}");
-        assert!(seen.iter().all(|(items, _)| *items == STREAM_BATCH_MAX), "{seen:?}");
-        assert!(seen.windows(2).all(|pair| pair[0].1 < pair[1].1), "{seen:?}");
     }
 
     #[test]

@@ -189,10 +189,8 @@ async fn open_calls_end_when_their_token_is_revoked() {
         let request = request_with_token(&ann, wait_task_request(task));
         async move { scheduler.wait(request).await }
     });
-    let (_requests, open) = tokio::sync::mpsc::channel(1);
-    let open = tokio_stream::wrappers::ReceiverStream::new(open);
-    let submits = cluster.scheduler().submit_stream(request_with_token(&ann, open)).await;
-    let mut submits = submits.unwrap().into_inner();
+    let events = cluster.scheduler().watch(request_with_token(&ann, v1::WatchRequest::default())).await;
+    let mut events = events.unwrap().into_inner();
     let (messages, inbound) = tokio::sync::mpsc::channel(8);
     messages.send(hello()).await.unwrap();
     let inbound = tokio_stream::wrappers::ReceiverStream::new(inbound);
@@ -206,7 +204,12 @@ async fn open_calls_end_when_their_token_is_revoked() {
     let revoked_at = Instant::now();
     let error = timeout(WAIT_TIMEOUT, waiting).await.unwrap().unwrap().unwrap_err();
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
-    let error = timeout(WAIT_TIMEOUT, submits.message()).await.unwrap().unwrap_err();
+    let error = loop {
+        match timeout(WAIT_TIMEOUT, events.message()).await.unwrap() {
+            Ok(event) => assert!(event.is_some(), "the stream ended without an error"),
+            Err(error) => break error,
+        }
+    };
     assert_eq!(error.code(), Code::Unauthenticated, "{error}");
     let last = timeout(WAIT_TIMEOUT, last_message(&mut worker)).await.unwrap();
     assert!(last.refused.is_some(), "{last:?}");

@@ -6,7 +6,7 @@ use sched_proto::v1;
 use sched_proto::v1::action::Kind;
 use sched_proto::v1::schedule::Form;
 use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_tests::figures::PAYLOAD_BYTES;
+use sched_tests::figures::{BATCH_TASKS, PAYLOAD_BYTES, submit_batch};
 use sched_tests::keys::Link;
 use sched_tests::load::{Meter, Report};
 use sched_tests::stats::Samples;
@@ -16,10 +16,8 @@ use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 use tokio::sync::mpsc;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 
 /// Slots of each worker for `sample` tasks. With the default of 64, workers wait for the log more than they run.
 pub(super) const SLOTS: &str = "1000";
@@ -119,7 +117,7 @@ async fn measure_cycle(cluster: &Cluster, make: ActionFactory, under_way: u64, d
             measured = Some((Meter::start(&cluster.pids())?, done));
         }
         while submitted < done + under_way {
-            feed.more.send(()).await.context("the stream of submits has ended")?;
+            feed.more.send(()).await.context("a submit has failed")?;
             submitted += 1;
         }
     }
@@ -170,28 +168,25 @@ async fn read_run_latencies(api: &mut SchedulerClient<Link>) -> Result<Samples> 
     Ok(took.collect())
 }
 
-/// Submits one task for each message it receives, over one stream, and checks that each is accepted.
+/// Submits one task for each message it receives, in batches, and checks that each is accepted.
 struct TaskFeed {
     more: mpsc::Sender<()>,
     answers: JoinHandle<Result<()>>,
 }
 
 impl TaskFeed {
-    fn start(mut api: SchedulerClient<Link>, make: ActionFactory) -> Self {
-        let (more, received) = mpsc::channel(4096);
-        let requests = ReceiverStream::new(received).map(move |()| v1::SubmitStreamRequest {
-            seq: 0,
-            item: Some(tasks::submit_request(tasks::task(Form::Now(v1::NowSchedule {}), make()))),
-        });
+    fn start(api: SchedulerClient<Link>, make: ActionFactory) -> Self {
+        let (more, mut received) = mpsc::channel(4096);
         let answers = tokio::spawn(async move {
-            let mut replies = api.submit_stream(requests).await?.into_inner();
-            while let Some(reply) = replies.next().await {
-                match reply?.result.and_then(|result| result.result) {
-                    Some(v1::submit_result::Result::Accepted(_)) => {}
-                    refused => anyhow::bail!("a task was not accepted: {refused:?}"),
+            let (mut wanted, mut calls) = (Vec::new(), JoinSet::new());
+            while received.recv_many(&mut wanted, BATCH_TASKS).await > 0 {
+                let specs = wanted.drain(..).map(|()| tasks::task(Form::Now(v1::NowSchedule {}), make()));
+                calls.spawn(submit_batch(api.clone(), specs.collect()));
+                while let Some(result) = calls.try_join_next() {
+                    result??;
                 }
             }
-            Ok(())
+            calls.join_all().await.into_iter().try_for_each(|result| result.map(drop))
         });
         Self { more, answers }
     }

@@ -1,4 +1,4 @@
-//! Rate and latency of acknowledged enqueues: one caller, many callers, batches and streams.
+//! Rate and latency of acknowledged enqueues: one caller, many callers, and batches.
 
 use super::{Figure, Row, Settings};
 use anyhow::Result;
@@ -6,7 +6,7 @@ use sched_tests::figures::{WRITERS, closed_load};
 use sched_tests::load::{Report, SubmitMode};
 use sched_tests::{Cluster, Plan};
 
-/// Unacknowledged tasks over all batches or streams, as in the load generators of the peers.
+/// Unacknowledged tasks over all batches, as in the load generators of the peers.
 const TASKS_IN_FLIGHT: usize = 8 * 128;
 
 /// Runs a closed load on the leader of a new cluster and returns the median of the rounds.
@@ -31,9 +31,8 @@ pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
     rows.push(Row::from_report("acknowledged enqueue", "1 caller, a call each, 256 B", alone, figures));
     let table = [
         (WRITERS, SubmitMode::Unary, "256 callers, a call each, 256 B"),
-        (8, SubmitMode::Stream(WRITERS / 8), "8 streams, 256 under way, 256 B"),
+        (8, SubmitMode::Batch(WRITERS / 8), "8 callers, batches of 32, 256 B"),
         (8, SubmitMode::Batch(TASKS_IN_FLIGHT / 8), "8 callers, batches of 128, 256 B"),
-        (8, SubmitMode::Stream(TASKS_IN_FLIGHT / 8), "8 streams, 1,024 under way, 256 B"),
     ];
     for (callers, way, setting) in table {
         let report = measure_closed_loop(settings, callers, way).await?;

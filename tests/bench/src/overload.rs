@@ -20,7 +20,7 @@ const GOODPUT_MIN: f64 = 0.8;
 const FLOODS: [(&str, usize, SubmitMode); 3] = [
     ("1 caller beside a client with 256", WRITERS, SubmitMode::Unary),
     ("1 caller beside a client with 2,560", 10 * WRITERS, SubmitMode::Unary),
-    ("1 caller beside a client with 8 streams of 1,024 under way", 8, SubmitMode::Stream(1024)),
+    ("1 caller beside a client with 8 batches of 1,000 under way", 8, SubmitMode::Batch(1000)),
 ];
 
 pub(super) async fn rows(settings: &Settings) -> Result<Vec<Row>> {
@@ -102,7 +102,6 @@ impl Flood {
         let (mode, window) = match way {
             SubmitMode::Unary => ("unary", 1),
             SubmitMode::Batch(size) => ("batch", size),
-            SubmitMode::Stream(window) => ("stream", window),
         };
         let leader = &cluster.nodes[cluster.leader().await?].client;
         // Cargo builds it beside this program; SCHED_TEST_BINARIES may name another folder for the nodes.

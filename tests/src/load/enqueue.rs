@@ -12,8 +12,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
-use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::service::interceptor::InterceptedService;
 
@@ -31,8 +29,6 @@ pub enum SubmitMode {
     Unary,
     /// Calls with this many tasks.
     Batch(usize),
-    /// One stream per caller, with this many unacknowledged tasks.
-    Stream(usize),
 }
 
 /// Timing of calls.
@@ -197,7 +193,6 @@ impl Enqueue {
                 (SubmitMode::Unary, Arrival::Open(rate)) => run_open_loop(client, course, index, rate, callers).await,
                 (SubmitMode::Unary, Arrival::Closed) => run_closed_loop(client, course).await,
                 (SubmitMode::Batch(size), _) => run_batches(client, course, size).await,
-                (SubmitMode::Stream(window), _) => run_stream(client, course, window).await,
             }
         }
     }
@@ -271,52 +266,4 @@ async fn run_batches(mut client: SchedulerClient<Link>, course: Arc<LoadContext>
         }
     }
     seen
-}
-
-async fn run_stream(mut client: SchedulerClient<Link>, course: Arc<LoadContext>, window: usize) -> CallerStats {
-    let mut seen = CallerStats::default();
-    let (send, requests) = tokio::sync::mpsc::channel(window.max(1));
-    let mut replies = match client.submit_stream(ReceiverStream::new(requests)).await {
-        Ok(reply) => reply.into_inner(),
-        Err(status) => {
-            course.record_error(&mut seen, status);
-            return seen;
-        }
-    };
-    let mut under_way = std::collections::BTreeMap::new();
-    let mut seq = 0;
-    loop {
-        while under_way.len() < window.max(1) && !course.is_over() {
-            under_way.insert(seq, Instant::now());
-            let request = v1::SubmitStreamRequest { seq, item: Some(course.request()) };
-            if send.send(request).await.is_err() {
-                break;
-            }
-            seq += 1;
-        }
-        if under_way.is_empty() {
-            return seen;
-        }
-        match timeout(CALL_LIMIT, replies.next()).await {
-            Ok(Some(Ok(reply))) => {
-                let Some(start) = under_way.remove(&reply.seq) else {
-                    course.record_error(&mut seen, format!("an answer to the unknown request {}", reply.seq));
-                    continue;
-                };
-                match reply.result.and_then(|result| result.result) {
-                    Some(v1::submit_result::Result::Accepted(_)) => course.record_successes(&mut seen, start, 1),
-                    refused => course.record_error(&mut seen, format!("{refused:?}")),
-                }
-            }
-            Ok(Some(Err(status))) => {
-                course.record_error(&mut seen, status);
-                return seen;
-            }
-            Ok(None) => return seen,
-            Err(elapsed) => {
-                course.record_error(&mut seen, elapsed);
-                return seen;
-            }
-        }
-    }
 }

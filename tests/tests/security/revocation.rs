@@ -11,11 +11,9 @@ use sched_trust::Token;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
-use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_stream::StreamExt;
-use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
 
 /// Number of killed leaders, unless `REVOCATIONS=N` is set.
@@ -153,7 +151,7 @@ fn streams_close_soon_after_token_revocation() {
             let api = SchedulerClient::new(node.dial(&user)?);
             streams.spawn(follow_logs(api.clone(), run));
             streams.spawn(wait(api.clone(), run));
-            streams.spawn(hold_submit_stream_open(api));
+            streams.spawn(watch(api));
         }
         let leader = &cluster.nodes[cluster.leader().await?];
         let mut session = FakeWorker::open_session(leader, &worker, hello("w", 1, 1, &[1])).await?;
@@ -206,15 +204,9 @@ async fn wait(mut api: SchedulerClient<Link>, run: Option<v1::RunId>) -> String 
     }
 }
 
-/// Keeps a stream of submits open without sending anything.
-async fn hold_submit_stream_open(mut api: SchedulerClient<Link>) -> String {
-    let (_open, requests) = mpsc::channel(1);
-    let mut replies = match api.submit_stream(ReceiverStream::new(requests)).await {
-        Ok(reply) => reply.into_inner(),
-        Err(status) => return reason(Some(status)),
-    };
-    match timeout(SCENARIO_TIMEOUT, replies.next()).await {
-        Ok(Some(Err(status))) => reason(Some(status)),
-        _ => reason(None),
+async fn watch(mut api: SchedulerClient<Link>) -> String {
+    match api.watch(v1::WatchRequest::default()).await {
+        Ok(reply) => reason(reply.into_inner().filter_map(Result::err).next().await),
+        Err(status) => reason(Some(status)),
     }
 }

@@ -32,9 +32,8 @@ mod tests {
     use std::collections::BTreeSet;
 
     /// Calls without a route, each with the reason.
-    const CALLS_WITHOUT_ROUTE: [(Call, &str); 12] = [
+    const CALLS_WITHOUT_ROUTE: [(Call, &str); 11] = [
         (Call::Update, "PUT and PATCH of a task take If-Match"),
-        (Call::SubmitStream, "POST /v1/batch takes a thousand tasks at once"),
         (Call::Login, "`schedcli login` keeps the personal token where it is safe"),
         (Call::Logout, "`/logout` of the dashboard makes it, which is not part of this API"),
         (Call::Metrics, "it is a page of its own, /metrics"),

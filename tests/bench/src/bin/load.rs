@@ -29,7 +29,7 @@ struct Flags {
     /// Bytes in each task.
     #[arg(long, default_value_t = 256)]
     payload: usize,
-    /// With `batch`: tasks per call. With `stream`: unacknowledged tasks per caller.
+    /// With `batch`: tasks per call.
     #[arg(long, default_value_t = 64)]
     window: usize,
     /// With `unary`: calls per second over all callers [default: each caller calls again once it is answered]. With `lateness`: runs per
@@ -53,8 +53,6 @@ enum Mode {
     Unary,
     /// Many tasks per call.
     Batch,
-    /// A stream per caller.
-    Stream,
     /// Lateness of `sample` tasks due at a steady rate.
     Lateness,
 }
@@ -68,7 +66,6 @@ async fn main() -> Result<()> {
     let way = match flags.mode {
         Mode::Unary => SubmitMode::Unary,
         Mode::Batch => SubmitMode::Batch(flags.window),
-        Mode::Stream => SubmitMode::Stream(flags.window),
         Mode::Lateness => {
             let Some(endpoint) = flags.endpoint.first() else { bail!("--endpoint names no node") };
             let mut client = SchedulerClient::new(keys::dial(endpoint, &token)?);
@@ -78,7 +75,7 @@ async fn main() -> Result<()> {
         }
     };
     if flags.rate.is_some() && way != SubmitMode::Unary {
-        bail!("--rate needs unary or lateness; batch and stream send as fast as the cluster accepts");
+        bail!("--rate needs unary or lateness; batch sends as fast as the cluster accepts");
     }
     let load = Enqueue {
         endpoints: flags.endpoint,
