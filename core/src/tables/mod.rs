@@ -3,7 +3,6 @@
 //! `core` defines the contents. [`View`] hides the storage: memory in tests, RocksDB in a node.
 
 mod audit;
-pub mod conformance;
 mod inline_key;
 mod key;
 mod memory;

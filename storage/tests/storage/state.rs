@@ -1,8 +1,9 @@
 //! The tables on disk: the conformance suite shared with the in-memory tables, and reopening.
 
+use crate::conformance;
 use crate::support::*;
 use sched_core::StorageFault;
-use sched_core::tables::{Changes, Table, View, conformance};
+use sched_core::tables::{Changes, Table, View};
 use sched_storage::{AppliedState, DataDir, StateView};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

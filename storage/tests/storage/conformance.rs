@@ -2,11 +2,11 @@
 //!
 //! Each rule for stores is a case here. A failed case panics with a message; faults of the store are returned.
 
-use super::{Change, Changes, MemTables, Pair, StagedView, Table, View};
-use crate::error::StorageFault;
+use sched_core::StorageFault;
+use sched_core::tables::{Change, Changes, MemTables, Pair, StagedView, Table, View};
 
 /// A store under test.
-pub trait Store {
+pub(crate) trait Store {
     /// A view is a snapshot: later writes do not change it.
     type View: View;
 
@@ -43,7 +43,7 @@ impl Store for MemTables {
 ///
 /// # Panics
 /// When the store violates a rule.
-pub fn run<S: Store>(mut make: impl FnMut() -> S) -> Result<(), StorageFault> {
+pub(crate) fn run<S: Store>(mut make: impl FnMut() -> S) -> Result<(), StorageFault> {
     empty_tables_return_nothing(make())?;
     keys_are_set_replaced_and_removed(make())?;
     tables_are_independent(make())?;
@@ -282,12 +282,7 @@ fn staged_reads_match_the_written_state(mut store: impl Store, seed: u64) -> Res
     Ok(())
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn in_memory_tables_pass_conformance_suite() -> Result<(), StorageFault> {
-        run(MemTables::new)
-    }
+#[test]
+fn in_memory_tables_pass_conformance_suite() -> Result<(), StorageFault> {
+    run(MemTables::new)
 }
