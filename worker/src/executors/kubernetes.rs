@@ -4,7 +4,7 @@
 //! Job of the one before, and nothing starts twice. So a worker that loses contact or is stopped leaves the Job alone, with either
 //! delivery, and keeps no record of it.
 
-mod api;
+pub(super) mod api;
 mod log;
 mod pod;
 mod template;

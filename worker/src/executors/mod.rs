@@ -18,6 +18,7 @@ pub use egress::{egress_client, on_behalf_of};
 pub use http::{HttpExecutor, requested_delay_ms};
 pub use kubernetes::KubernetesExecutor;
 pub(crate) use kubernetes::PodWaitReasons;
+pub use kubernetes::api::{Api as KubernetesApi, ApiError as KubernetesError};
 pub(crate) use mail::read_certificates;
 pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id};
 pub use sample::SampleExecutor;

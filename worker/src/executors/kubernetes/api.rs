@@ -17,7 +17,7 @@ const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Why the API has not done something.
 #[derive(Clone, PartialEq, Eq, Debug)]
-pub(super) enum ApiError {
+pub enum ApiError {
     /// There is no such object.
     Missing,
     /// There is an object with this name.
@@ -29,7 +29,8 @@ pub(super) enum ApiError {
 }
 
 impl ApiError {
-    pub(super) fn describe(self) -> String {
+    /// Returns a message for the log or for a run.
+    pub fn describe(self) -> String {
         match self {
             ApiError::Missing => "Kubernetes does not know the object".to_owned(),
             ApiError::Exists => "Kubernetes has an object with this name".to_owned(),
@@ -58,7 +59,7 @@ impl Connection {
 
 /// A namespace of Kubernetes.
 #[derive(Clone)]
-pub(super) struct Api {
+pub struct Api {
     client: Client,
     namespace: String,
 }
@@ -66,6 +67,21 @@ pub(super) struct Api {
 impl Api {
     pub(super) fn new(client: Client, namespace: String) -> Self {
         Self { client, namespace }
+    }
+
+    /// Returns the namespace of this pod, with the rights of its service account.
+    ///
+    /// # Errors
+    /// This process has no service account.
+    pub fn in_cluster() -> Result<Self, String> {
+        let config = Config::incluster().map_err(|e| format_error_chain(&e))?;
+        let namespace = config.default_namespace.clone();
+        Ok(Self::new(Client::try_from(config).map_err(|e| format_error_chain(&e))?, namespace))
+    }
+
+    /// Returns the name of the namespace.
+    pub fn namespace(&self) -> &str {
+        &self.namespace
     }
 
     fn jobs_path(&self) -> String {
@@ -127,7 +143,11 @@ impl Api {
         }
     }
 
-    async fn call(&self, method: Method, path: String, body: String) -> Result<Value, ApiError> {
+    /// Sends a request, and returns the object in the response.
+    ///
+    /// # Errors
+    /// Kubernetes rejects the request, or does not respond.
+    pub async fn call(&self, method: Method, path: String, body: String) -> Result<Value, ApiError> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect();
