@@ -6,6 +6,7 @@
 //! - [`clock`] the only code that reads the system clock; [`zones`] the only code that reads zone data
 //! - [`services`] the client API and the leader's duties, without sockets, files and worker
 //! - `leader` the leader's duties: ticker, dispatcher, session registry, spool, retention
+//! - `health` what counts as a fault of the cluster
 //! - [`keys`] the node's own key and those of the cluster; `enroll` decides which new nodes get the latter
 //! - `server` the client port, which also serves `sched-web`; `api` the handlers of gRPC; `auth` tokens and fair queuing; `metrics`
 //! - `embedded` this node's own worker, of `sched-worker`
@@ -31,6 +32,7 @@ mod disk;
 mod embedded;
 mod enroll;
 mod events;
+mod health;
 pub mod inspect;
 mod key_upkeep;
 pub mod keys;

@@ -1,10 +1,11 @@
-//! Checks the cluster for problems and says how to fix them.
+//! Checks the cluster for problems and says how to fix them: the findings of [`crate::health`], and scans that are too expensive to repeat.
 
 use super::members::wait_for_member_contact;
-use super::overview::{self, forwarded_request, remote_leader_client};
+use super::overview::{forwarded_request, remote_leader_client};
 use super::{ApiContext, problems};
 use crate::auth::Caller;
-use crate::leader::{self, clocks};
+use crate::health::{self, Snapshot};
+use crate::leader::{clocks, health_snapshot};
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::status;
@@ -22,7 +23,6 @@ use sched_core::task::NextRun;
 use sched_core::{StorageFault, Timestamp};
 use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::{CheckReply, CheckRequest, Finding, Severity};
-use sched_raft::BootstrapState;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::timeout;
@@ -37,10 +37,6 @@ const CHECKED_RECORDS_MAX: u64 = 200_000;
 const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
 /// Runs that are ready for longer than this are reported.
 const READY_WAIT_MS_MAX: i64 = 60_000;
-/// Clock differences above this are reported. Above five times this, nothing is fired.
-const CLOCK_SKEW_WARNING_MS: i64 = 100;
-/// Maximum lag of a follower, in log entries.
-const LAG_ENTRIES_MAX: u64 = 10_000;
 /// Maximum number of findings per area. Further ones are only counted.
 const FINDINGS_PER_AREA_MAX: usize = 20;
 /// Maximum number of running runs checked.
@@ -63,54 +59,44 @@ pub(super) async fn check_cluster(
         let request = forwarded_request(api, metadata, call);
         let asked = timeout(LEADER_TIMEOUT, leader.check(request)).await;
         if let Ok(Ok(reply)) = asked {
-            // The leader only knows whether the disk of a voter is below its reserve.
+            let reply = reply.into_inner();
+            // This node knows more about itself than the leader does.
+            let own = health::examine_member(&health_snapshot::this_node(api));
+            findings.0.extend(own.iter().map(health::Finding::for_check).filter(|own| !reply.findings.contains(own)));
+            findings.0.extend(reply.findings);
             check_disk(api, &mut findings);
-            let mut reply = reply.into_inner();
-            reply.findings.extend(findings.0);
-            reply.findings.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-            return Ok(reply);
+            return Ok(CheckReply { findings: findings.worst_first(), ..reply });
         }
         let text = "the leader did not answer a check";
         findings.error("quorum", text.to_owned(), "see the leader's log; try again");
     } else if is_forwarded(metadata) && !api.replica.watch_role().borrow().leading {
         return Err(status::from_propose_error(&sched_raft::ProposeError::NotLeader { leader: None }));
     }
-    check_quorum(api, &mut findings).await;
-    wait_for_member_contact(api).await;
-    check_members(api, &mut findings);
-    check_zone_data(api, api.clock.now(), &mut findings);
-    check_clock_skew(api, &mut findings).await;
+    let snapshot = take_full_snapshot(api).await;
     check_disk(api, &mut findings);
-    check_other_disks(api, &mut findings);
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::Check)?;
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
-    check_workers(api, &meta, &mut findings);
-    let now = api.clock.now();
-    let (runs, complete) = offload(move || {
-        let mut found = Findings::default();
-        let seen = (&view, &access);
-        let complete = check_runs(seen, &meta, now, &mut found).or_stop();
+    report_problems(api, &snapshot, &access, &mut findings);
+    let counts =
+        format!("{} tasks, {} runs, {} operations in the spool, ", meta.tasks, count_runs(&meta), meta.spool_len());
+    let summary = format!("{}{} nodes", if sees_all { counts.as_str() } else { "" }, api.replica.members().len());
+    Ok(offload(move || {
+        let has_all_runs = check_runs(&view, &access, &meta, snapshot.now, &mut findings).or_stop();
         if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
-            check_schedule_searches(seen, &meta, &mut found).or_stop();
+            check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
         }
-        check_calendars(seen, now, &mut found).or_stop();
-        check_calendar_sources(seen, &mut found).or_stop();
-        report_problems(seen, &mut found).or_stop();
-        // They concern all namespaces.
-        let all = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut found).or_stop());
-        (found, complete && all)
+        check_calendars(&view, &access, snapshot.now, &mut findings).or_stop();
+        // The invariants concern all namespaces.
+        let has_all_records = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
+        CheckReply { findings: findings.worst_first(), summary, complete: has_all_runs && has_all_records }
     })
-    .await?;
-    findings.0.extend(runs.0);
-    findings.0.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
-    let meta = state::read_counters_and_flags(&api.replica.view()).or_stop();
-    let kept = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
-    let nodes = api.replica.members().len();
-    let counts = format!("{} tasks, {kept} runs, {} operations in the spool, ", meta.tasks, meta.spool_len());
-    let summary = format!("{}{nodes} nodes", if sees_all { counts.as_str() } else { "" });
-    Ok(CheckReply { findings: findings.0, summary, complete })
+    .await?)
+}
+
+fn count_runs(meta: &SchedulerMetadata) -> u64 {
+    meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed
 }
 
 #[derive(Default)]
@@ -120,6 +106,23 @@ impl Findings {
     fn add(&mut self, severity: Severity, area: &str, text: String, advice: &str) {
         let finding = Finding { severity: severity.into(), area: area.into(), text, advice: advice.into() };
         self.0.push(finding);
+    }
+
+    /// Adds the first of many similar findings, and counts the others.
+    fn add_first(&mut self, severity: Severity, area: &str, texts: impl IntoIterator<Item = String>, advice: &str) {
+        let mut texts = texts.into_iter();
+        for text in texts.by_ref().take(FINDINGS_PER_AREA_MAX) {
+            self.add(severity, area, text, advice);
+        }
+        let more = texts.count();
+        if more > 0 {
+            self.add(severity, area, format!("{more} more of this kind"), "");
+        }
+    }
+
+    fn worst_first(mut self) -> Vec<Finding> {
+        self.0.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        self.0
     }
 
     fn error(&mut self, area: &str, text: String, advice: &str) {
@@ -135,111 +138,34 @@ impl Findings {
     }
 }
 
-async fn check_quorum(api: &ApiContext, findings: &mut Findings) {
-    match &*api.replica.watch_bootstrap_state().borrow() {
-        BootstrapState::Done { .. } => {}
-        BootstrapState::Waiting { waiting } => {
-            let text = format!("the cluster is not formed yet: {}", waiting.join("; "));
-            let advice = "start every initial member with the same --initial-cluster";
-            findings.error("quorum", text, advice);
-        }
-        BootstrapState::Failed { reason } => {
-            let text = format!("the cluster is not formed: {reason}");
-            findings.error("quorum", text, "see the node's log");
-        }
+/// Returns a snapshot with the facts that take time to find out.
+async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
+    let quorum_error = api.replica.read_barrier().await.err().map(|error| error.to_string());
+    wait_for_member_contact(api).await;
+    let skews = clocks::measure_skews(api, usize::MAX).await;
+    let is_overdue = health_snapshot::is_overdue(api).await;
+    let mut snapshot = health_snapshot::take(api, api.leadership.term().as_deref());
+    for health in &mut snapshot.members {
+        health.clock_ahead_ms = skews.iter().find(|skew| skew.node == health.member.node.0).map(|skew| skew.ahead_ms);
     }
-    if let Err(e) = api.replica.read_barrier().await {
-        let advice = "start enough nodes that more than half of the voters run and reach each other";
-        findings.error("quorum", format!("no quorum confirmed this node: {e}"), advice);
+    Snapshot { quorum_error, is_overdue, ..snapshot }
+}
+
+/// Reports the faults of the cluster, and the open problems. Those of tasks are warnings: they are no reason to stop an upgrade.
+fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findings: &mut Findings) {
+    let faults = health::examine(snapshot);
+    findings.0.extend(faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check));
+    let (open, omitted) = problems::read_visible(&api.replica.view(), access).or_stop();
+    for problem in open.iter().filter(|problem| !problems::is_superseded(api, problem, &faults)) {
+        let severity = if problem.id.namespace.is_empty() { Severity::Error } else { Severity::Warning };
+        findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice());
+    }
+    if omitted > 0 {
+        findings.warn("problems", format!("{omitted} more problems are open"), "");
     }
 }
 
-fn check_members(api: &ApiContext, findings: &mut Findings) {
-    for member in api.replica.members() {
-        let (node, address) = (format!("{} ({})", member.name, member.node), &member.peer_address);
-        if let Some(why) = &member.refuses {
-            let text = format!("node {node} at {address} refuses this node's messages: {why}");
-            findings.error("nodes", text, "start each node with its own data folder and address");
-        } else if member.reachable == Some(false) {
-            let advice = "start it, or check the network between the nodes; if it is lost for good, see `schedcli cluster replace`";
-            let text = format!("node {node} at {address} does not answer the leader");
-            findings.error("nodes", text, advice);
-        } else if member.needs_snapshot {
-            let text = format!("node {node} at {address} needs a snapshot of the state, and has not received it yet");
-            findings.warn("nodes", text, leader::alarms::SNAPSHOT_ADVICE);
-        } else if let Some(lag) = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX) {
-            let advice = "it should catch up by itself; if not, check its disk and network";
-            let text = format!("node {node} at {address} is {lag} entries behind");
-            findings.warn("nodes", text, advice);
-        }
-    }
-    for (node, address) in api.replica.restarted_removed_nodes() {
-        let text = format!(
-            "node {node} at {address} was removed from the cluster, and was started again within the last hour"
-        );
-        let advice = "stop it permanently, or empty its data folder and start it with --join as a new node";
-        findings.warn("nodes", text, advice);
-    }
-    let voters = api.replica.members().iter().filter(|member| member.voter).count();
-    if voters == 2 {
-        let text = "two voters: the loss of either stops the cluster".to_owned();
-        findings.warn("nodes", text, "use one, three or five");
-    }
-}
-
-/// Checks time zone data. If it differs between nodes, a new leader would compute other run times.
-fn check_zone_data(api: &ApiContext, now: Timestamp, findings: &mut Findings) {
-    let role = api.replica.watch_role().borrow().clone();
-    let nodes = overview::members(api, &role);
-    let known = nodes.iter().filter(|node| !node.zone_data.is_empty());
-    // Version and source, such as `2026b (system)`.
-    let versions: BTreeSet<&str> = known.filter_map(|node| node.zone_data.split(' ').next()).collect();
-    // The version starts with its year.
-    let year = |text: &str| text.get(..4).and_then(|year| year.parse::<u32>().ok());
-    if let Some(newest) = versions.last()
-        && let (Some(of), Some(this)) = (year(newest), year(&now.to_string()))
-        && this > of + 1
-    {
-        let text = format!("the newest time zone data of the nodes is {newest}, more than a year old");
-        let advice = "update the package tzdata, or this software: countries change their clocks every year";
-        findings.warn("zones", text, advice);
-    }
-    if versions.len() > 1 {
-        let text =
-            format!("the nodes have different time zone data: {}", versions.into_iter().collect::<Vec<_>>().join(", "));
-        let advice =
-            "update the package tzdata on all nodes and restart them; `schedcli cluster nodes` shows what each has";
-        findings.warn("zones", text, advice);
-    }
-}
-
-async fn check_clock_skew(api: &ApiContext, findings: &mut Findings) {
-    if api.leadership.term().is_some_and(|term| term.has_clock_skew()) {
-        let text = "no majority of the voters' clocks confirms leader time: no scheduled tasks are fired".to_owned();
-        let advice = "correct the wrong clocks (NTP), or start the voters that are down";
-        findings.error("clock", text, advice);
-    }
-    for difference in clocks::measure_skews(api, usize::MAX).await {
-        let ms = difference.ahead_ms;
-        if ms.saturating_abs() > CLOCK_SKEW_WARNING_MS {
-            let text = format!(
-                "the clock of node {} at {} is {} {}",
-                difference.node,
-                difference.address,
-                format_approx_duration(ms.unsigned_abs()),
-                describe_skew_direction(ms)
-            );
-            let severity =
-                if ms.saturating_abs() > 5 * CLOCK_SKEW_WARNING_MS { Severity::Error } else { Severity::Warning };
-            findings.add(severity, "clock", text, "use NTP to set the clocks of all nodes");
-        }
-    }
-}
-
-fn describe_skew_direction(ms: i64) -> &'static str {
-    if ms > 0 { "ahead of leader time" } else { "behind leader time" }
-}
-
+/// Warns early of a disk that fills up, and gives the figures, which only this node has.
 fn check_disk(api: &ApiContext, findings: &mut Findings) {
     let folder = &api.config.data_dir;
     let path = folder.display();
@@ -250,9 +176,7 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
                 format!("{path}: {} MiB free, the reserve is {} MiB", free >> 20, api.disk.reserve_bytes() >> 20),
                 "free disk space: a full disk stops the node, and new work is rejected unless a majority of the voters has its reserve",
             );
-            if free < api.disk.reserve_bytes() {
-                findings.error("disk", text, advice);
-            } else if free < DISK_WARNING_BYTES {
+            if free < DISK_WARNING_BYTES.max(api.disk.reserve_bytes()) {
                 findings.warn("disk", text, advice);
             }
             if stat.f_files > 0 && stat.f_favail < 1000 {
@@ -263,59 +187,15 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
     }
 }
 
-/// Checks the disks of the other voters, as the leader knows them.
-fn check_other_disks(api: &ApiContext, findings: &mut Findings) {
-    let role = api.replica.watch_role().borrow().clone();
-    for node in overview::members(api, &role) {
-        if node.disk_low && node.id != api.replica.node().0 {
-            let text = format!("the disk of node {} ({}) has less free than its reserve", node.name, node.id);
-            findings.error("disk", text, "free disk space: a full disk stops the node");
-        }
-    }
-}
-
-fn check_workers(api: &ApiContext, meta: &SchedulerMetadata, findings: &mut Findings) {
-    for (node, fault) in super::workers::worker_faults(api) {
-        let text = format!("worker {:?} of node {node} takes no runs: {}", fault.worker, fault.reason);
-        let advice = "follow that advice; `schedcli runs --state lost` lists the runs that need `schedcli resolve`";
-        findings.error("workers", text, advice);
-    }
-    let Some(term) = api.leadership.term() else { return };
-    let (workers, slots, free) = term.registry.capacity();
-    if workers == 0 {
-        let text = "no worker is connected: nothing can run".to_owned();
-        findings.error("workers", text, "start a schedworker, and check its log");
-    } else if free == 0 && meta.ready > 0 {
-        let text = format!("all {slots} slots are in use and {} runs are waiting", meta.ready);
-        findings.warn("workers", text, "add workers or slots, or run the tasks less often");
-    }
-}
-
-/// Repeats the open problems that a check does not find by itself. Those of tasks are warnings: they are no reason to stop an upgrade.
-fn report_problems((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), StorageFault> {
-    let (open, omitted) = problems::read_visible(view, access)?;
-    for problem in open.iter().filter(|problem| !problems::is_alarm_of(problem, &leader::alarms::KINDS_FOUND_BY_CHECK))
-    {
-        let severity = if problem.id.namespace.is_empty() { Severity::Error } else { Severity::Warning };
-        findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice());
-    }
-    if omitted > 0 {
-        findings.warn("problems", format!("{omitted} more problems are open"), "");
-    }
-    Ok(())
-}
-
 /// Checks for runs that are stuck. Returns false if not all runs were checked.
 fn check_runs(
-    (view, access): (&impl View, &Access),
+    view: &impl View,
+    access: &Access,
     meta: &SchedulerMetadata,
     now: Timestamp,
     findings: &mut Findings,
 ) -> Result<bool, StorageFault> {
-    if let Some(message) = &meta.shutdown {
-        let text = format!("the scheduler is shut down: {message:?}");
-        findings.note("scheduler", text, "start it with `schedcli start`");
-    } else {
+    if meta.shutdown.is_none() {
         let mut waiting = Vec::new();
         let mut oldest = state::oldest_ready_runs(view)?;
         oldest.sort_by_key(|place| (place.class, place.due));
@@ -331,21 +211,12 @@ fn check_runs(
             }
         }
         waiting.sort_by_key(|(late, _)| -late);
-        let more = waiting.len().saturating_sub(FINDINGS_PER_AREA_MAX);
-        for (late, run) in waiting.into_iter().take(FINDINGS_PER_AREA_MAX) {
-            let id = run.id;
-            let text = format!(
-                "run {id} has been ready for {}; it needs a free slot on a worker{}",
-                format_approx_duration(late.unsigned_abs()),
-                describe_worker_requirements(&run)
-            );
-            let advice = "`schedcli workers` shows free slots and labels, and `schedcli explain` other reasons";
-            findings.warn("runs", text, advice);
-        }
-        if more > 0 {
-            let text = format!("runs with {more} other demands wait for a worker too");
-            findings.warn("runs", text, "");
-        }
+        let texts = waiting.iter().map(|(late, run)| {
+            let (late, wanted) = (format_approx_duration(late.unsigned_abs()), describe_worker_requirements(run));
+            format!("run {} has been ready for {late}; it needs a free slot on a worker{wanted}", run.id)
+        });
+        let advice = "`schedcli workers` shows free slots and labels, and `schedcli explain` other reasons";
+        findings.add_first(Severity::Warning, "runs", texts, advice);
     }
     let sees_all = access.rights.namespaces.is_any();
     if meta.lost > 0 && sees_all {
@@ -362,7 +233,7 @@ fn check_runs(
     let (from, to) = keys::Running::all();
     let running = view.scan(Table::Running, &from, &to, CHECKED_RUNNING_RUNS_MAX)?;
     let complete = running.len() < CHECKED_RUNNING_RUNS_MAX;
-    let mut stuck = 0;
+    let mut stuck = Vec::new();
     for (key, _) in running {
         let id = state::decode_run_id(&key)?;
         let run = state::read_run(view, id)?.filter(|run| access.can_access_namespace(&run.namespace));
@@ -378,27 +249,19 @@ fn check_runs(
         };
         let over = now.millis_since(since) - limit;
         if over > OVERTIME_MS_MAX {
-            stuck += 1;
-            if stuck <= FINDINGS_PER_AREA_MAX {
-                let worker = attempt.map(|attempt| attempt.worker.as_str()).unwrap_or_default();
-                let text = format!(
-                    "run {id} on {worker} is {} over its time limit",
-                    format_approx_duration(over.unsigned_abs())
-                );
-                findings.error("runs", text, "check the worker; cancel the run");
-            }
+            let worker = attempt.map(|attempt| attempt.worker.as_str()).unwrap_or_default();
+            let over = format_approx_duration(over.unsigned_abs());
+            stuck.push(format!("run {id} on {worker} is {over} over its time limit"));
         }
     }
-    if stuck > FINDINGS_PER_AREA_MAX {
-        let text = format!("{} more runs are over their time limit", stuck - FINDINGS_PER_AREA_MAX);
-        findings.error("runs", text, "");
-    }
+    findings.add_first(Severity::Error, "runs", stuck, "check the worker; cancel the run");
     Ok(complete)
 }
 
 /// Checks for tasks whose search for the next run time gave up. They do not run until a search succeeds.
 fn check_schedule_searches(
-    (view, access): (&impl View, &Access),
+    view: &impl View,
+    access: &Access,
     meta: &SchedulerMetadata,
     findings: &mut Findings,
 ) -> Result<(), StorageFault> {
@@ -408,7 +271,7 @@ fn check_schedule_searches(
         return Ok(());
     }
     let limit = usize::try_from(waiting).unwrap_or(usize::MAX);
-    let mut given_up = 0;
+    let mut given_up = Vec::new();
     for (key, _) in view.scan(Table::Waiting, &[], &END_KEY, limit)? {
         let Some((_, WaitingEntry::Task(id))) = decode_waiting_queue_key(&key) else {
             continue;
@@ -417,37 +280,19 @@ fn check_schedule_searches(
         let Some(NextRun::GaveUp { retry_at, .. }) = status.map(|status| status.next) else {
             continue;
         };
-        given_up += 1;
-        if given_up <= FINDINGS_PER_AREA_MAX {
-            let text = format!(
-                "the search for the next run time of task {id} reached its limit; it will be repeated at {retry_at}"
-            );
-            let advice = "the task does not run until then; give it a simpler schedule";
-            findings.error("schedules", text, advice);
-        }
+        given_up.push(format!(
+            "the search for the next run time of task {id} reached its limit; it will be repeated at {retry_at}"
+        ));
     }
-    if given_up > FINDINGS_PER_AREA_MAX {
-        let text = format!("{} more searches reached their limit", given_up - FINDINGS_PER_AREA_MAX);
-        findings.error("schedules", text, "");
-    }
-    Ok(())
-}
-
-/// Checks for calendars that do not follow their sources any more.
-fn check_calendar_sources((view, access): (&impl View, &Access), findings: &mut Findings) -> Result<(), StorageFault> {
-    let failing = state::calendar_sources(view)?
-        .into_iter()
-        .filter(|(namespace, _, status)| status.is_failing() && access.can_access_namespace(namespace));
-    for (namespace, name, status) in failing.take(FINDINGS_PER_AREA_MAX) {
-        let text = leader::alarms::describe_unreadable_source(&namespace, &name, &status);
-        findings.warn("calendars", text, leader::alarms::UNREADABLE_SOURCE_ADVICE);
-    }
+    let advice = "the task does not run until then; give it a simpler schedule";
+    findings.add_first(Severity::Error, "schedules", given_up, advice);
     Ok(())
 }
 
 /// Checks for calendars without future closed days. Most likely the next year was not added yet.
 fn check_calendars(
-    (view, access): (&impl View, &Access),
+    view: &impl View,
+    access: &Access,
     now: Timestamp,
     findings: &mut Findings,
 ) -> Result<(), StorageFault> {
@@ -493,22 +338,14 @@ fn check_calendars(
 
 /// Checks the invariants of the state. Returns false if there are too many records.
 fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut Findings) -> Result<bool, StorageFault> {
-    let runs = meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed;
-    if meta.tasks + runs > CHECKED_RECORDS_MAX {
+    if meta.tasks + count_runs(meta) > CHECKED_RECORDS_MAX {
         let text = format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");
         let advice = "stop a follower and run `schednode check` on its data folder";
         findings.note("invariant", text, advice);
         return Ok(false);
     }
     let broken = sched_core::check::check(view)?;
-    for text in broken.iter().take(FINDINGS_PER_AREA_MAX) {
-        let advice = "this is a bug: keep the data folder and report it";
-        findings.error("invariant", text.clone(), advice);
-    }
-    if broken.len() > FINDINGS_PER_AREA_MAX {
-        let text = format!("{} more", broken.len() - FINDINGS_PER_AREA_MAX);
-        findings.error("invariant", text, "");
-    }
+    findings.add_first(Severity::Error, "invariant", broken, "this is a bug: keep the data folder and report it");
     Ok(true)
 }
 
@@ -534,7 +371,7 @@ mod tests {
         let admin = Principal::Key { epoch: 0 };
         let access = Access::read(&tables, admin).unwrap().unwrap();
         let meta = state::read_counters_and_flags(&tables).unwrap();
-        check_schedule_searches((&tables, &access), &meta, &mut findings).unwrap();
+        check_schedule_searches(&tables, &access, &meta, &mut findings).unwrap();
         let [finding] = &findings.0[..] else {
             panic!("{:?}", findings.0);
         };

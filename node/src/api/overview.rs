@@ -7,6 +7,8 @@ use super::problems;
 use crate::auth::Caller;
 use crate::auth::origin::reads_skip_quorum_check;
 use crate::channels::Channel;
+use crate::health::{self, Finding, MemberHealth, Snapshot};
+use crate::leader::health_snapshot;
 use crate::shared::{StopOnFault, cluster_id_hex};
 use crate::state;
 use sched_core::access::Access;
@@ -19,7 +21,7 @@ use sched_proto::v1::{
     ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState, SchedulerState, StatusReply,
     StatusRequest,
 };
-use sched_raft::{Member, Role};
+use sched_raft::Role;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::metadata::MetadataMap;
@@ -53,38 +55,24 @@ pub(super) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, mes
 }
 
 pub(super) async fn status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
-    let mut reply = read_status(api, caller, metadata).await?;
-    // The node that has forwarded the call knows more about itself.
-    if !is_forwarded(metadata) {
-        problems::add_faults(&mut reply);
-    }
-    Ok(reply)
-}
-
-async fn read_status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
-    if reads_skip_quorum_check() {
-        let view = api.replica.view();
-        let access = caller.authorize(&view, Call::Status)?;
-        let mut reply = local_status(api, &view, &access, false);
-        problems::add_open(&mut reply, &view, &access).or_stop();
-        return Ok(reply);
-    }
-    if let Some(mut leader) = remote_leader_client(api, metadata) {
-        let request = forwarded_request(api, metadata, StatusRequest {});
-        let asked = timeout(ANSWER_TIMEOUT, leader.status(request)).await;
-        if let Ok(Ok(reply)) = asked {
-            return Ok(add_local_node_data(api, reply.into_inner()));
+    let (mut is_for_client, mut confirmed) = (true, false);
+    if !reads_skip_quorum_check() {
+        if let Some(mut leader) = remote_leader_client(api, metadata) {
+            let request = forwarded_request(api, metadata, StatusRequest {});
+            if let Ok(Ok(reply)) = timeout(ANSWER_TIMEOUT, leader.status(request)).await {
+                return Ok(add_local_node_data(api, reply.into_inner()));
+            }
         }
+        // A forwarded call asks for this node's own view, so do not wait for a quorum.
+        is_for_client = !is_forwarded(metadata) || api.replica.watch_role().borrow().leading;
+        confirmed = is_for_client && quorum_confirms_read(api).await;
+        wait_for_member_contact(api).await;
     }
-    // A forwarded call asks for this node's own view, so do not wait for a quorum.
-    let is_for_client = !is_forwarded(metadata) || api.replica.watch_role().borrow().leading;
-    let confirmed = is_for_client && quorum_confirms_read(api).await;
-    wait_for_member_contact(api).await;
     let view = api.replica.view();
     let access = caller.authorize(&view, Call::Status)?;
     let mut reply = local_status(api, &view, &access, confirmed);
     if is_for_client {
-        problems::add_open(&mut reply, &view, &access).or_stop();
+        problems::add_to_status(api, &mut reply, &view, &access).or_stop();
     }
     Ok(reply)
 }
@@ -104,6 +92,15 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
         node.disk_low = api.disk.is_low();
         node.worker_fault = api.worker_fault();
         node.zone_data = api.zones.version().to_string();
+    }
+    let own = health::examine_member(&health_snapshot::this_node(api));
+    // A node that has just lost the leadership replies without problems, and without a confirmation.
+    let quorum =
+        health::examine_quorum(&Snapshot { quorum_error: problems::quorum_error(&reply), ..Snapshot::default() });
+    for problem in own.iter().chain(&quorum).filter_map(Finding::for_status) {
+        if reply.problems.iter().all(|known| known.id != problem.id) {
+            reply.problems.insert(0, problem);
+        }
     }
     reply
 }
@@ -206,44 +203,20 @@ pub(super) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> Node
     NodesReply { nodes: members(api, &role), confirmed }
 }
 
-/// Returns the members as this node sees them. Before it belongs to a cluster, that is only itself.
-pub(super) fn members(api: &ApiContext, role: &Role) -> Vec<Node> {
-    let members = api.replica.members();
-    if members.is_empty() {
-        let itself = Member {
-            node: api.replica.node(),
-            name: api.config.name.clone(),
-            peer_address: api.config.peer_advertise.clone(),
-            client_address: api.config.advertise.clone(),
-            voter: false,
-            reachable: Some(true),
-            lag_entries: None,
-            needs_snapshot: false,
-            refuses: None,
-        };
-        return vec![member_to_wire(api, role, itself)];
-    }
-    members.into_iter().map(|member| member_to_wire(api, role, member)).collect()
+fn members(api: &ApiContext, role: &Role) -> Vec<Node> {
+    let members = health_snapshot::members(api, api.leadership.term().as_deref());
+    members.into_iter().map(|health| member_to_wire(api, role, health)).collect()
 }
 
-fn member_to_wire(api: &ApiContext, role: &Role, member: Member) -> Node {
+fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
+    let member = health.member;
     let leads = role.leader.as_ref().is_some_and(|leader| leader.node == member.node);
     let is_this = member.node == api.replica.node();
-    let term = api.leadership.term();
     let part = match (leads, member.voter) {
         (true, _) => NodeRole::Leader,
         (false, false) => NodeRole::Learner,
         (false, true) if is_this && role.leader.is_none() => NodeRole::Candidate,
         (false, true) => NodeRole::Follower,
-    };
-    // A node knows its own data; the leader also knows what others reported.
-    let zone_data = match &term {
-        _ if is_this => api.zones.version().to_string(),
-        Some(term) => {
-            let told = term.members().get(&member.node.0).map(|node| node.zone_data.clone());
-            told.unwrap_or_default()
-        }
-        None => String::new(),
     };
     Node {
         id: member.node.0,
@@ -253,26 +226,10 @@ fn member_to_wire(api: &ApiContext, role: &Role, member: Member) -> Node {
         reachable: is_this || member.reachable.unwrap_or(false),
         lag_entries: member.lag_entries,
         needs_snapshot: member.needs_snapshot,
-        disk_low: is_disk_low(api, member.node.0),
-        worker_fault: if is_this {
-            api.worker_fault()
-        } else {
-            term.as_ref().and_then(|term| term.faulty_workers().get(&member.node.0).cloned())
-        },
-        zone_data,
+        disk_low: health.disk_low,
+        worker_fault: health.worker_fault,
+        zone_data: health.zone_data.unwrap_or_default(),
         name: member.name,
-        clock_ahead_ms: term.and_then(|term| {
-            let clocks = term.clock_skews();
-            let clock = clocks.iter().find(|clock| clock.node == member.node.0)?;
-            Some(clock.ahead_ms)
-        }),
+        clock_ahead_ms: health.clock_ahead_ms,
     }
-}
-
-/// Whether a node's disk is low. Every node knows this of itself, and the leader of all voters.
-fn is_disk_low(api: &ApiContext, node: u64) -> bool {
-    if node == api.replica.node().0 {
-        return api.disk.is_low();
-    }
-    api.leadership.term().is_some_and(|term| term.voters_with_low_disk().contains(&node))
 }

@@ -89,7 +89,7 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
 }
 
 /// Returns the faults that keep members' own workers from taking runs, by node id.
-pub(super) fn worker_faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
+fn worker_faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
     let term = api.leadership.term();
     let mut faults = term.map(|term| term.faulty_workers().clone()).unwrap_or_default();
     faults.extend(api.worker_fault().map(|fault| (api.replica.node().0, fault)));

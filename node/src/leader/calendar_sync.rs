@@ -2,7 +2,7 @@
 //!
 //! The state has the time of the next attempt (`SourceStatus`), so a new leader continues where the last one was. New contents are proposed
 //! like a client's change, for the generation that was read: a change that was made meanwhile wins. A source that fails changes nothing, and
-//! raises an alarm if it keeps failing (`alarms.rs`).
+//! raises an alarm if it keeps failing ([`crate::health`]).
 //!
 //! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout. Namespaces take turns.
 

@@ -10,6 +10,7 @@
 
 use super::{LeaderTerm, propose_one};
 use crate::auth::internal_request;
+use crate::health::SKEW_MS_MAX;
 use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
 use crate::state;
 use futures::StreamExt as _;
@@ -37,8 +38,6 @@ const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
 const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for one answer. A late answer says little about the clock.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum difference between leader time and the majority's clocks.
-const SKEW_MS_MAX: i64 = 500;
 /// Differences up to this are network latency.
 const IGNORED_SKEW_MS_MAX: i64 = 5;
 /// Timeout for handing over leadership.

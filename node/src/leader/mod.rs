@@ -3,13 +3,13 @@
 //! [`supervise_leader_jobs`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its [`LeaderTerm`], so late work
 //! from an old term cannot affect a newer one. A new leader can rebuild all of it from the tables.
 
-pub(crate) mod alarms;
 mod calendar_sync;
 pub(crate) mod clocks;
 pub(crate) mod disk_guard;
 mod dispatcher;
 mod effects;
 mod expander;
+pub(crate) mod health_snapshot;
 mod janitor;
 mod keys;
 mod leases;

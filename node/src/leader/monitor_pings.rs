@@ -7,14 +7,13 @@
 
 mod signal;
 
-use super::LeaderTerm;
 use super::outbox::{InFlight, Outbox, OutboxLimits, Route};
-use crate::shared::{SharedNodeState, StopOnFault, offload};
+use super::{LeaderTerm, health_snapshot};
+use crate::health::{self, Finding};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::shares::{Holder, Place, Shares};
-use crate::state;
-use sched_core::tables::{Key, View, scan_waiting_queue};
 use sched_core::text::format_error_chain;
-use sched_core::{LeaderHint, StorageFault, Timestamp};
+use sched_core::{LeaderHint, StorageFault};
 use sched_worker::executors::{egress_client, on_behalf_of};
 use signal::{MonitorPing, ping_for_run};
 use std::sync::Arc;
@@ -27,8 +26,6 @@ use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for a new leader to compare clocks and to start what became due before it led.
 const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
-/// The scheduler does not work if something is due for so long.
-const OVERDUE_MS: i64 = 60_000;
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum attempts per signal.
@@ -63,25 +60,10 @@ async fn send_cluster_pings(shared: &SharedNodeState, term: &LeaderTerm) {
 
 /// Returns what keeps the scheduler from starting tasks, if anything does.
 async fn unhealthy_reason(shared: &SharedNodeState, term: &LeaderTerm) -> Option<String> {
-    if state::read_counters_and_flags(&shared.replica.view()).or_stop().shutdown.is_some() {
-        return Some("it is shut down".to_owned());
-    }
-    if term.has_clock_skew() {
-        return Some("no majority of clocks confirms the leader's".to_owned());
-    }
-    if let Err(error) = shared.replica.confirm_leadership().await {
-        return Some(error.to_string());
-    }
-    let (view, now) = (shared.replica.view(), shared.clock.now());
-    // Entries that were deleted recently can make this slow.
-    let overdue = offload(move || is_overdue(&view, now)).await;
-    let overdue = overdue.map_or(true, StopOnFault::or_stop);
-    overdue.then(|| "tasks are due for more than a minute".to_owned())
-}
-
-fn is_overdue(view: &impl View, now: Timestamp) -> Result<bool, StorageFault> {
-    let (from, to) = Key::waiting_range_until(now.plus_millis(-OVERDUE_MS));
-    Ok(!scan_waiting_queue(view, &from, &to, 1)?.is_empty())
+    let mut snapshot = health_snapshot::take(shared, Some(term));
+    snapshot.quorum_error = shared.replica.confirm_leadership().await.err().map(|error| error.to_string());
+    snapshot.is_overdue = health_snapshot::is_overdue(shared).await;
+    health::examine(&snapshot).into_iter().find(Finding::stops_ping).map(|finding| finding.text)
 }
 
 async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {

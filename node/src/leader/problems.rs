@@ -5,9 +5,9 @@
 
 mod stalls;
 
-use super::{LeaderTerm, alarms, propose_one};
+use super::{LeaderTerm, health_snapshot, propose_one};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
-use crate::state;
+use crate::{health, state};
 use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::explain::describe_worker_requirements;
@@ -94,9 +94,9 @@ impl Observer {
             known.extend(Problem::scan(&view, keys::Problem::with(kind as u8).all(), OBSERVED_PER_KIND_MAX)?);
         }
         let mut found = Findings::new();
-        for fault in alarms::find_faults(shared, term, &view)? {
-            let report = Report::observed(fault.text, fault.advice);
-            found.insert(ProblemId::new(ProblemKind::Cluster, "", fault.name), (report, fault.patience));
+        for finding in health::examine(&health_snapshot::take(shared, Some(term))) {
+            let report = Report::observed(&finding.text, finding.advice);
+            found.extend(finding.grace_period().map(|period| (finding.id(), (report, period))));
         }
         let has_worker = |run: &Run| term.registry.has_matching_worker(&WorkerRequirements::from_run(run));
         let mut runs: Vec<_> = known.iter().filter_map(|problem| problem.report.run).collect();

@@ -191,7 +191,7 @@ async fn check_leadership_stable(cluster: &Cluster, right: usize) -> Result<()> 
 
 /// Checks that the wrong clock is reported by status, check, metrics and log.
 async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<()> {
-    eventually("the clock is reported", EVENT_TIMEOUT, async || {
+    let said = eventually("the clock is reported", EVENT_TIMEOUT, async || {
         let status = cluster.cli_ok(&["status"]).await?;
         let row = status.lines().rfind(|line| line.contains(id)).context("no such node")?;
         let name = row.split(' ').next().unwrap_or_default();
@@ -204,14 +204,11 @@ async fn check_skew_reported(cluster: &Cluster, id: &str, way: &str) -> Result<(
         let apart_ms = value.parse::<f64>()?.abs() * 1000.0 - CLOCK_SKEW_MS as f64;
         ensure!(apart_ms.abs() < CLOCK_ERROR_MS_MAX as f64, "{value}");
         ensure!(leader.log()?.contains("a voter's clock differs from leader time"), "not in the log");
-        Ok(())
+        Ok(said)
     })
     .await?;
     let check = cluster.cli(&["check"]).await?;
-    ensure!(
-        check.code == 1 && check.stdout.contains(&format!("the clock of node {id} at")) && check.stdout.contains(way),
-        "{check}"
-    );
+    ensure!(check.code == 1 && check.stdout.contains(&said), "{check}");
     Ok(())
 }
 

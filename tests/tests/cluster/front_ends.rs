@@ -140,7 +140,7 @@ fn every_front_end_reports_a_cluster_without_workers() {
             node.http(("GET", "/v1/status"), &[], "").await?.body,
             node.http(("GET", "/ui/now"), &[], "").await?.body,
         ] {
-            ensure!(answer.contains("No worker is connected") && !answer.contains("healthy"), "{answer}");
+            ensure!(answer.contains("no worker is connected") && !answer.contains("healthy"), "{answer}");
         }
         Ok(())
     });

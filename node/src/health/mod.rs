@@ -1,0 +1,223 @@
+//! The one definition of a healthy cluster: [`examine`] turns a [`Snapshot`] into [`Finding`]s.
+//!
+//! The findings have four readers. `check` shows all of them, and adds expensive scans. `status` and the dashboard leave out the early
+//! warnings. The leader raises an alarm for a finding that has outlasted its grace period, because most faults end by themselves. The
+//! monitoring ping stops at a finding that keeps the scheduler from starting tasks.
+//!
+//! No reader has a threshold of its own, so they cannot disagree. This module reads nothing, so a test can give it any fault. It leaves out
+//! the problems of single tasks, which are in [`sched_core::problem`].
+
+mod finding;
+mod snapshot;
+#[cfg(test)]
+mod tests;
+
+pub(crate) use finding::Finding;
+pub(crate) use snapshot::{MemberHealth, Snapshot};
+
+use finding::FindingKind::*;
+use sched_core::schedule::format_approx_duration;
+use sched_proto::v1::ComparePoint;
+use sched_raft::BootstrapState;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// A clock that is further from leader time than this cannot confirm it.
+pub(crate) const SKEW_MS_MAX: i64 = 500;
+/// NTP keeps clocks much closer than this, so a larger difference gets a warning.
+const SKEW_WARNING_MS: i64 = 100;
+/// The scheduler does not work if a task has been due for this long.
+pub(crate) const OVERDUE_MS: i64 = 60_000;
+/// Lag at which a member counts as far behind: more than a minute of a busy cluster.
+const LAG_ENTRIES_MAX: u64 = 20_000;
+/// Maximum number of findings about sources of calendars, and about request keys. One cause can be behind all of a kind, and would leave no
+/// room for other alarms.
+const FINDINGS_PER_KIND_MAX: usize = 20;
+
+/// Returns all faults in a snapshot. Those of the whole cluster come first.
+pub(crate) fn examine(snapshot: &Snapshot) -> Vec<Finding> {
+    let mut found = Vec::from_iter(examine_quorum(snapshot));
+    examine_scheduler(snapshot, &mut found);
+    found.extend(snapshot.members.iter().flat_map(examine_member));
+    examine_membership(snapshot, &mut found);
+    examine_zone_data(snapshot, &mut found);
+    found.extend(find_diverged_replicas(&snapshot.replica_hashes, |node| {
+        let health = snapshot.members.iter().find(|health| health.member.node.0 == node);
+        health.map_or_else(|| node.to_string(), MemberHealth::name)
+    }));
+    examine_namespaces(snapshot, &mut found);
+    found
+}
+
+/// Returns the finding that no quorum confirmed this node.
+pub(crate) fn examine_quorum(snapshot: &Snapshot) -> Option<Finding> {
+    let error = snapshot.quorum_error.as_ref()?;
+    let (reason, advice) = match &snapshot.bootstrap {
+        Some(BootstrapState::Waiting { waiting }) => (
+            format!("the cluster is not formed yet: {}", waiting.join("; ")),
+            "start every initial member with the same --initial-cluster",
+        ),
+        Some(BootstrapState::Failed { reason }) => {
+            (format!("the cluster is not formed: {reason}"), "see the node's log")
+        }
+        _ => (error.clone(), "start enough nodes that more than half of the voters run and reach each other"),
+    };
+    Some(Finding::new(NoQuorum, format!("no quorum confirmed this node: {reason}"), advice))
+}
+
+fn examine_scheduler(snapshot: &Snapshot, found: &mut Vec<Finding>) {
+    let meta = &snapshot.meta;
+    let mut add = |kind, text: &str, advice| found.push(Finding::new(kind, text, advice));
+    if let Some(message) = &meta.shutdown {
+        add(Shutdown, &format!("the scheduler is shut down: {message:?}"), "start it with `schedcli start`");
+    } else if snapshot.is_overdue {
+        add(Overdue, "tasks have been due for more than a minute", "see the leader's log and load");
+    }
+    if snapshot.clocks_disagree {
+        let advice = "correct the wrong clocks (NTP), or start the voters that are down";
+        add(ClocksDisagree, "no majority of the nodes' clocks agrees: no scheduled task starts", advice);
+    }
+    if snapshot.rejects_work {
+        add(WorkRejected, "disks are almost full, and new work is rejected", "free disk space");
+    }
+    if meta.slots == 0 && snapshot.quorum_error.is_none() {
+        add(NoWorkers, "no worker is connected: nothing can run", "start a schedworker, and check its log");
+    } else if snapshot.are_slots_full && meta.ready > 0 {
+        let text = format!("no slot is free, and {} runs are waiting", meta.ready);
+        add(SlotsFull, &text, "add workers or slots, or run the tasks less often");
+    }
+}
+
+/// Returns the faults of one member.
+pub(crate) fn examine_member(health: &MemberHealth) -> Vec<Finding> {
+    let (member, name) = (&health.member, health.name());
+    let node = format!("node {name} at {}", member.peer_address);
+    let mut found = Vec::new();
+    let mut add =
+        |kind, text, advice| found.push(Finding { subject: name.clone(), ..Finding::new(kind, text, advice) });
+    if let Some(why) = &member.refuses {
+        let advice = "start each node with its own data folder and address";
+        add(NodeDown, format!("{node} refuses this node's messages: {why}"), advice);
+    } else if member.reachable == Some(false) {
+        let advice = "start it, or check the network; if it is lost for good, see `schedcli cluster replace`";
+        add(NodeDown, format!("{node} does not answer the leader"), advice);
+    } else if member.needs_snapshot {
+        let advice = "the leader sends it by itself; if that takes long, check the network and the node's disk, and see both logs";
+        add(NeedsSnapshot, format!("{node} needs a snapshot of the state, and has not received it yet"), advice);
+    } else if let Some(lag) = member.lag_entries.filter(|lag| *lag > LAG_ENTRIES_MAX) {
+        let advice =
+            "check its disk, processor and network; the cluster tolerates fewer failures until it has caught up";
+        add(Behind, format!("{node} is {lag} log entries behind the leader"), advice);
+    }
+    if health.disk_low {
+        let advice = "free disk space: a full disk stops the node";
+        add(LowDisk, format!("the disk of node {name} has less free than its reserve"), advice);
+    }
+    if let Some(ms) = health.clock_ahead_ms.filter(|ms| ms.saturating_abs() > SKEW_WARNING_MS) {
+        let kind = if ms.saturating_abs() > SKEW_MS_MAX { WrongClock } else { DriftingClock };
+        let length = format_approx_duration(ms.unsigned_abs());
+        let direction = if ms > 0 { "ahead of" } else { "behind" };
+        let advice = "use NTP to set the clocks of all nodes";
+        add(kind, format!("the clock of node {name} is {length} {direction} leader time"), advice);
+    }
+    if let Some(fault) = &health.worker_fault {
+        let advice = "follow that advice, and restart the node; `schedcli runs --state lost` lists the runs that need `schedcli resolve`";
+        add(FaultyWorker, format!("worker {:?} of node {name} takes no runs: {}", fault.worker, fault.reason), advice);
+    }
+    found
+}
+
+fn examine_membership(snapshot: &Snapshot, found: &mut Vec<Finding>) {
+    for (node, address) in &snapshot.removed_nodes {
+        let text = format!(
+            "node {node} at {address} was removed from the cluster, and was started again within the last hour"
+        );
+        let advice = "stop it permanently, or empty its data folder and start it with --join as a new node";
+        found.push(Finding::new(Membership, text, advice));
+    }
+    if snapshot.members.iter().filter(|health| health.member.voter).count() == 2 {
+        found.push(Finding::new(
+            Membership,
+            "two voters: the loss of either stops the cluster",
+            "use one, three or five",
+        ));
+    }
+}
+
+/// Finds old time zone data, and data that differs between nodes: a new leader would then compute other run times.
+fn examine_zone_data(snapshot: &Snapshot, found: &mut Vec<Finding>) {
+    let versions: BTreeSet<&str> =
+        snapshot.members.iter().filter_map(|health| health.zone_data.as_ref()?.split_whitespace().next()).collect();
+    // The version starts with its year.
+    let year = |text: &str| text.get(..4).and_then(|year| year.parse::<u32>().ok());
+    if let Some(newest) = versions.last()
+        && let (Some(of), Some(this)) = (year(newest), year(&snapshot.now.to_string()))
+        && this > of + 1
+    {
+        let text = format!("the newest time zone data of the nodes is {newest}, more than a year old");
+        let advice = "update the package tzdata, or this software: countries change their clocks every year";
+        found.push(Finding::new(ZoneData, text, advice));
+    }
+    if versions.len() > 1 {
+        let text =
+            format!("the nodes have different time zone data: {}", versions.into_iter().collect::<Vec<_>>().join(", "));
+        let advice =
+            "update the package tzdata on all nodes and restart them; `schedcli cluster nodes` shows what each has";
+        found.push(Finding::new(ZoneData, text, advice));
+    }
+}
+
+/// Finds replicas whose hash at some log index is not that of most others.
+fn find_diverged_replicas(
+    replicas: &BTreeMap<u64, Vec<ComparePoint>>,
+    name_of: impl Fn(u64) -> String,
+) -> Option<Finding> {
+    let mut by_index: BTreeMap<u64, BTreeMap<u64, Vec<u64>>> = BTreeMap::new();
+    for (node, points) in replicas {
+        for point in points.iter().filter(|point| point.log_index > 0) {
+            let hashes = by_index.entry(point.log_index).or_default();
+            hashes.entry(point.hash).or_default().push(*node);
+        }
+    }
+    // The newest index counts: a replaced node has the same hashes from then on.
+    let common = |(_, hashes): &(&u64, &BTreeMap<u64, Vec<u64>>)| hashes.values().map(Vec::len).sum::<usize>() > 1;
+    let (index, hashes) = by_index.iter().rev().find(common)?;
+    if hashes.len() == 1 {
+        return None;
+    }
+    let most = hashes.values().map(Vec::len).max()?;
+    let is_majority = |nodes: &&Vec<u64>| nodes.len() == most;
+    let clear = hashes.values().filter(is_majority).count() == 1;
+    let nodes = hashes.values().filter(|nodes| !clear || nodes.len() < most).flatten();
+    let names: Vec<String> =
+        nodes.map(|node| if *node == 0 { "the leader".to_owned() } else { name_of(*node) }).collect();
+    let text = format!("replicas differ at log entry {index}: {}", names.join(", "));
+    let advice = "keep the data folders and report a bug; then replace the nodes that differ by new ones, so that no answer depends on who leads";
+    Some(Finding::new(ReplicasDiffer, text, advice))
+}
+
+/// Finds calendars whose sources have been unreadable for a while, and namespaces that have used four fifths of their request keys.
+fn examine_namespaces(snapshot: &Snapshot, found: &mut Vec<Finding>) {
+    let mut add = |kind, namespace: &str, subject, text, advice| {
+        found.push(Finding { kind, subject, namespace: Some(namespace.to_owned()), text, advice });
+    };
+    let mut failing: Vec<_> = snapshot.calendar_sources.iter().filter(|(.., status)| status.is_failing()).collect();
+    // The oldest failures come first, so that a new one does not end the alarm of another.
+    failing.sort_by_key(|(.., status)| status.read_at);
+    for (namespace, name, status) in failing.into_iter().take(FINDINGS_PER_KIND_MAX) {
+        let text = format!(
+            "calendar {name:?} in namespace {namespace:?} could not be read from its source since {}: {}",
+            status.read_at, status.problem
+        );
+        let advice = "let the nodes reach the URL, or import the calendar again with the right one; until then, it stays as it is";
+        add(CalendarSource, namespace, format!("{namespace}/{name}"), text, advice);
+    }
+    let most = snapshot.request_keys_max;
+    let nearly_full = snapshot.request_keys.iter().filter(|(_, keys)| *keys >= most - most / 5);
+    for (namespace, keys) in nearly_full.take(FINDINGS_PER_KIND_MAX) {
+        let text = format!(
+            "namespace {namespace:?} has used {keys} of its {most} request keys; at the limit, calls with new keys are rejected"
+        );
+        let advice = "raise the limit with `schedcli config set request_keys_max=N`";
+        add(RequestKeys, namespace, namespace.clone(), text, advice);
+    }
+}
