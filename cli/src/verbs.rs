@@ -506,6 +506,7 @@ fn to_submission(task: sched_document::Task) -> Submission {
         spec: task.spec,
         late_ok: task.late_ok,
         key: task.request_id,
+        advise: true,
         starts_when_accepted: task.starts_when_accepted,
     }
 }

@@ -1,12 +1,15 @@
 //! The calendars of tasks, read from the tables and compiled with this machine's zone data.
 
 use crate::state;
+use crate::zones::SystemZones;
 use sched_core::StorageFault;
 use sched_core::calendar::{Calendar, CalendarSpec};
 use sched_core::codec::Kind;
-use sched_core::schedule::{Calendars, ClosedTimes, Zones};
+use sched_core::explain::NextOccurrenceFacts;
+use sched_core::needs::PairingInputs;
+use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Zones};
 use sched_core::tables::{Key, View, read_record};
-use sched_core::task::catch_panic;
+use sched_core::task::{NextRun, Task, TaskStatus, catch_panic, compile_schedule};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -73,4 +76,33 @@ fn compile_calendar(
     tracing::error!(calendar = name, zone = %spec.zone, "unknown time zone of a calendar, using UTC");
     let utc = CalendarSpec { zone: "UTC".to_owned(), ..spec };
     Ok(catch_panic(|| ClosedTimes::compile(&utc, zones)).and_then(Result::ok).unwrap_or_default())
+}
+
+/// Computes what a task's pause and calendars make of its next occurrence. This depends on zone data.
+pub(crate) fn compute_next_occurrence(
+    view: &impl View,
+    zones: &SystemZones,
+    calendars: &mut CalendarCache,
+    task: &Task,
+    status: &TaskStatus,
+) -> Result<NextOccurrenceFacts, StorageFault> {
+    if status.state.is_ended()
+        || status.pause.is_none() && status.bounds.calendars.is_empty() && status.policy.needs.is_empty()
+    {
+        return Ok(NextOccurrenceFacts::default());
+    }
+    let mut compile =
+        |task: &TaskStatus| calendars.get_or_compile(view, zones, &task.namespace, &task.bounds.calendars);
+    let calendars = compile(status)?;
+    let look = || {
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
+        Some(NextOccurrenceFacts::compute(status, &mut Occurrences::new(&recurrence, &calendars)))
+    };
+    // If the time zone is missing, the answer omits this part.
+    let mut facts = catch_panic(look).flatten().unwrap_or_default();
+    if let NextRun::At(at) = facts.open.or(facts.after_pause).unwrap_or(status.next) {
+        let calendars = &mut compile;
+        facts.needs = PairingInputs { zones, calendars }.describe_pairs(view, (task, status), at)?;
+    }
+    Ok(facts)
 }

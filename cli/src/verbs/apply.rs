@@ -27,6 +27,10 @@ const PROGRESS_BAR_TASKS_MIN: usize = 100;
 const REFUSALS_PRINTED_MAX: usize = 20;
 /// Maximum number of concurrent calls of `Apply`. They share log entries.
 const CONCURRENT_APPLIES_MAX: usize = 32;
+/// Tasks of a file that are read again because they have calendars or needs. Each is a call.
+const CALENDAR_LOOKUPS_MAX: usize = 100;
+/// Tasks of a file for which the node makes its slower checks. The rest of a larger file is enqueued at full speed.
+const ADVISED_TASKS_MAX: usize = 1000;
 
 /// Options for applying a file, apart from creating and updating its tasks.
 pub(super) struct ApplyOptions {
@@ -142,8 +146,24 @@ async fn submit(
         progress.inc(1);
     }
     progress.finish_and_clear();
-    warnings::print(cluster, warnings::check_file_tasks(cluster, &mut accepted)).await;
+    add_next_occurrences(cluster, &mut accepted).await;
     Ok(accepted.into_iter().map(|(_, applied)| applied).collect())
+}
+
+/// Reads the changed tasks with calendars or needs again, to show when they really run next, and what they wait for.
+async fn add_next_occurrences(cluster: &CommandContext, accepted: &mut [(&Submission, AppliedTaskView)]) {
+    let has_more = |spec: &TaskSpec| !spec.bounds.calendars.is_empty() || spec.policy.get("needs").is_some();
+    let with_calendars =
+        accepted.iter_mut().filter(|(submission, applied)| applied.result != "unchanged" && has_more(&submission.spec));
+    for (_, applied) in with_calendars.take(CALENDAR_LOOKUPS_MAX) {
+        if let Ok(reply) = cluster.client.task(&TaskRef::Id(TaskId(applied.task.id))).await
+            && let Some(task) = reply.task
+        {
+            applied.note = AppliedTaskView::needs_note(&task).or(applied.note.take());
+            applied.task =
+                ChangedTaskView { warnings: std::mem::take(&mut applied.task.warnings), ..to_task_handle(task) };
+        }
+    }
 }
 
 /// Returns the named tasks that the file does not have, in the namespaces of its tasks. A file for one namespace must not empty another.
@@ -231,7 +251,7 @@ fn parse_submissions(
                 )));
             }
         }
-        submissions.push(to_submission(task));
+        submissions.push(Submission { advise: index < ADVISED_TASKS_MAX, ..to_submission(task) });
     }
     let specs: Vec<&TaskSpec> = submissions.iter().map(|submission| &submission.spec).collect();
     let order = sort_parents_first(&specs).map_err(|circle| {
@@ -280,7 +300,7 @@ async fn dry_run(
     submissions: &[Submission],
     refusals: &mut RefusalPrinter,
 ) -> Result<Vec<AppliedTaskView>, ClientError> {
-    let (mut applied, mut changed, mut created) = (Vec::new(), Vec::new(), BTreeSet::new());
+    let (mut applied, mut created) = (Vec::new(), BTreeSet::new());
     for (index, submission) in submissions.iter().enumerate() {
         let spec = &submission.spec;
         let mut request = v1::ApplyRequest { dry_run: true, ..submission.to_apply_request() };
@@ -294,14 +314,12 @@ async fn dry_run(
                 created.extend(
                     (reply.result() == v1::ApplyResult::Created).then_some((&spec.namespace, spec.name.as_ref())),
                 );
-                changed.extend((reply.result() != v1::ApplyResult::Unchanged).then_some(spec));
                 applied.push(dry_run_result(reply, spec));
             }
             Err(error) if error.is_unreachable() => return Err(error),
             Err(error) => refusals.report(index, spec, &error),
         }
     }
-    warnings::print(cluster, warnings::check_specs(cluster, changed.into_iter())).await;
     Ok(applied)
 }
 

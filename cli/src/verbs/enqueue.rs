@@ -44,7 +44,6 @@ async fn enqueue_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<
         }
     }
     warnings::print_from_node(cluster, [&handle]);
-    warnings::print(cluster, warnings::check_task(cluster, id, &spec)).await;
     if args.wait {
         return runs::wait_for_task(cluster, &TaskRef::Id(TaskId(id))).await;
     }
@@ -59,7 +58,6 @@ async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<()
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
     warnings::print_from_node(cluster, [&applied.task]);
-    warnings::print(cluster, warnings::check_specs(cluster, std::iter::once(&submission.spec))).await;
     cluster.print(&[applied], |applied| crate::view::format_apply_results(applied))
 }
 

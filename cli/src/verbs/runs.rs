@@ -1,9 +1,7 @@
 //! Verbs on runs.
 
 use super::order::sort_parents_first;
-use super::{
-    CommandContext, TaskOrRun, ask_yes_no, call_for_each, fetch_list, require_terminal, to_core_run_id, warnings,
-};
+use super::{CommandContext, TaskOrRun, ask_yes_no, call_for_each, fetch_list, require_terminal, to_core_run_id};
 use crate::args::{
     Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs,
 };
@@ -29,6 +27,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
     let task = cluster.task_ref(&args.task);
     let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
     let run = reply.run;
+    let warnings = reply.warnings.clone();
     let handle = ChangedRunView::from(reply);
     print_run_handles(cluster, std::slice::from_ref(&handle), true)?;
     if cluster.global.output.is_human_readable()
@@ -38,7 +37,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
         if spec.policy.get("needs").is_some() {
             output::print_message("schedcli: a manual run does not wait for the tasks of --needs, and gets no inputs");
         }
-        for warning in warnings::check_missing_workers(cluster, std::iter::once(&spec)).await {
+        for warning in warnings {
             output::print_message(&format!("schedcli: warning: {warning}"));
         }
     }

@@ -3,6 +3,7 @@
 use crate::fixture::{BASE_TIME_MS, Fixture, full_cluster, full_run, full_status};
 use crate::support::{assert_fails, run, run_json, run_ok, run_with_input, run_without_cluster, start_node};
 use sched_client::v1;
+use sched_tests::impostor::{FakeWorker, hello};
 
 #[tokio::test]
 async fn change_replies_show_times_in_task_zone() {
@@ -170,26 +171,32 @@ async fn task_files_may_be_in_utf_16() {
     assert!(shown.contains("täglich"), "{shown}");
 }
 
+async fn connect_worker(cluster: &sched_tests::Cluster, queues: &[&str]) -> FakeWorker {
+    let mut hello = hello("w", 1, 1, &[1]);
+    hello.queues = queues.iter().map(ToString::to_string).collect();
+    FakeWorker::open_session(&cluster.nodes[0], &cluster.keys.admin(), hello).await.expect("a session")
+}
+
 #[tokio::test]
 async fn a_queue_without_workers_is_warned_of() {
-    let cluster = Fixture::start();
-    let text = b"{name: a, action: {queue: imagess}}";
+    let cluster = start_node().await;
+    let text = b"{name: a, schedule: {every: 1h}, action: {queue: imagess}}";
     let warning = "no worker serves queue \"imagess\"";
     let enqueued = run_with_input(&cluster, "enqueue -f -", text).await;
     enqueued.assert_stderr_contains(warning);
     let triggered = run(&cluster, "run a").await;
     triggered.assert_stderr_contains(warning);
-    cluster.set_workers(vec![v1::Worker { queues: vec!["imagess".into()], ..v1::Worker::default() }]);
+    let _worker = connect_worker(&cluster, &["imagess"]).await;
     assert_eq!(run(&cluster, "run a").await.stderr, "");
 }
 
 #[tokio::test]
 async fn a_container_without_workers_is_warned_of() {
-    let cluster = Fixture::start();
+    let cluster = start_node().await;
     let enqueue = "enqueue --image alpine -- true";
     let ran = run(&cluster, enqueue).await;
     ran.assert_stderr_contains("no worker runs containers now; start one with --containers auto");
-    cluster.set_workers(vec![v1::Worker { queues: vec!["@any".into(), "@container".into()], ..v1::Worker::default() }]);
+    let _worker = connect_worker(&cluster, &["@any", "@container"]).await;
     let ran = run(&cluster, enqueue).await;
     assert!(!ran.stderr.contains("no worker"), "{ran:?}");
 }

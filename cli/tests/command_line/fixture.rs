@@ -263,7 +263,7 @@ pub(crate) async fn full_cluster() -> Fixture {
 
 fn script_tasks_and_runs(cluster: &Fixture) {
     let run_id = |number| v1::RunId { task: 1, number };
-    let run_reply = |number| v1::RunReply { run: Some(run_id(number)), task: 1 };
+    let run_reply = |number| v1::RunReply { run: Some(run_id(number)), task: 1, warnings: Vec::new() };
     cluster.script(|records, request: v1::GetRunRequest| v1::GetRunReply {
         run: records.run(request.run),
         output_tail: OUTPUT.into(),

@@ -33,12 +33,14 @@ pub struct Submission {
     pub key: Option<String>,
     /// Start the rules at the second of acceptance, by the leader's clock, instead of at the task's dtstart.
     pub starts_when_accepted: bool,
+    /// Also warn of a missing worker, of skipped months and of a closed next run. These checks slow the call down.
+    pub advise: bool,
 }
 
 impl Submission {
     /// Returns a submission of this task, without extras.
     pub fn new(spec: TaskSpec) -> Self {
-        Self { spec, late_ok: false, key: None, starts_when_accepted: false }
+        Self { spec, late_ok: false, key: None, starts_when_accepted: false, advise: false }
     }
 
     /// Checks it and makes the message, with its request key.
@@ -53,6 +55,7 @@ impl Submission {
             task: Some(to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)),
             late_ok: self.late_ok,
             document: None,
+            advise: self.advise,
         })
     }
 

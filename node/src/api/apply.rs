@@ -8,13 +8,13 @@ use super::idempotency::RequestContext;
 use super::{ApiContext, definitions, reads, submit, warnings};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
-use crate::leader::disk_guard;
+use crate::leader::{Leadership, disk_guard};
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::call::Call;
-use sched_core::ids::{DEFAULT_NAMESPACE, TaskRef};
+use sched_core::ids::{DEFAULT_NAMESPACE, TaskId, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
@@ -288,24 +288,38 @@ async fn build_apply_reply(
         (false, false) => ApplyResult::Updated,
     };
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
-    let warnings = warnings::for_task(api, &view, id).or_stop();
-    let read = move || reads::read_task_with_next_occurrence(&view, &zones, &access, id);
+    let leadership = api.leadership.clone();
+    let read = move || {
+        (
+            reads::read_task_with_next_occurrence(&view, &zones, &access, id),
+            find_warnings(&leadership, &view, id, result),
+        )
+    };
     // The change was made, even if the task is gone by now.
-    let task = api.auth.effort.run(caller.principal, read).await?;
+    let (task, warnings) = api.auth.effort.run(caller.principal, read).await?;
     let task = task.unwrap_or_else(|_| v1::Task { id: id.0, generation, ..Default::default() });
     Ok(ApplyReply { result: result.into(), task: Some(task), generation, changed, warnings })
+}
+
+/// Returns the warnings about an applied task. An unchanged one gets no advice, because files are applied again and again.
+fn find_warnings(leadership: &Leadership, view: &impl View, id: TaskId, result: ApplyResult) -> Vec<String> {
+    let mut found = warnings::for_task(&leadership.auth.shared, view, id).or_stop();
+    if result != ApplyResult::Unchanged {
+        found.extend(warnings::advise(leadership, view, id).or_stop());
+    }
+    found
 }
 
 async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
     let ApplyPlan { result, changed, items } = plan;
     let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
-    let shared = api.shared.clone();
+    let leadership = api.leadership.clone();
     let work = move || {
         let mut tables = StagedView::new(&view);
         let Reply::Task { id, .. } = apply_to_staged_tables(&mut tables, now, items)? else {
             return Err(status::internal_error("a dry run without a task"));
         };
-        let warnings = warnings::for_task(&shared, &tables, id).or_stop();
+        let warnings = find_warnings(&leadership, &tables, id, result);
         reads::read_task_with_next_occurrence(&tables, &zones, &access, id).map(|task| (task, warnings))
     };
     let (mut task, warnings) = api.auth.effort.run(caller.principal, work).await??;

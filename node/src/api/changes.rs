@@ -1,9 +1,9 @@
 //! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
 
-use super::ApiContext;
 use super::apply::apply_to_staged_tables;
 use super::idempotency::RequestContext;
 use super::reads::{self, adjust_reply_for_pause, task_and_status};
+use super::{ApiContext, warnings};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
@@ -96,7 +96,11 @@ pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: Trigger
         reads::read_barrier(api).await?;
         check_params(api, caller, &task, &params).await?;
     }
-    run_reply(&propose(api, &asked, Command::Trigger { task, params }).await?)
+    let mut reply = run_reply(&propose(api, &asked, Command::Trigger { task, params }).await?)?;
+    if let Some(status) = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop() {
+        reply.warnings.extend(warnings::check_workers(&api.leadership, &status));
+    }
+    Ok(reply)
 }
 
 /// Checks values against the declarations of a task.

@@ -5,7 +5,7 @@
 use super::{ApiContext, redact, warnings};
 use crate::auth::origin::reads_skip_quorum_check;
 use crate::auth::{Caller, wait_for_revocation};
-use crate::calendars::CalendarCache;
+use crate::calendars::{CalendarCache, compute_next_occurrence};
 use crate::leader::LeaderTerm;
 use crate::shared::{StopOnFault, offload};
 use crate::zones::SystemZones;
@@ -18,12 +18,11 @@ use sched_core::fleet::find_worker_absence;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::ledger::LedgerLine;
 use sched_core::limits::LEDGER_LINES_MAX;
-use sched_core::needs::{PairingInputs, needed_runs};
+use sched_core::needs::needed_runs;
 use sched_core::run::WaitReason::Absent;
 use sched_core::run::{Run, RunState};
-use sched_core::schedule::Occurrences;
 use sched_core::tables::{Table, View, decode_record, keys};
-use sched_core::task::{NextRun, Task, TaskStatus, catch_panic, compile_schedule};
+use sched_core::task::{NextRun, Task, TaskStatus};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
@@ -206,35 +205,6 @@ pub(super) async fn explain_task_or_run(
         (!message.is_empty()).then(|| format!("The worker of run {id} reports: {message}"))
     }));
     Ok(ExplainReply { lines })
-}
-
-/// Computes what a task's pause and calendars make of its next occurrence. This depends on zone data.
-pub(super) fn compute_next_occurrence(
-    view: &impl View,
-    zones: &SystemZones,
-    calendars: &mut CalendarCache,
-    task: &Task,
-    status: &TaskStatus,
-) -> Result<NextOccurrenceFacts, StorageFault> {
-    if status.state.is_ended()
-        || status.pause.is_none() && status.bounds.calendars.is_empty() && status.policy.needs.is_empty()
-    {
-        return Ok(NextOccurrenceFacts::default());
-    }
-    let mut compile =
-        |task: &TaskStatus| calendars.get_or_compile(view, zones, &task.namespace, &task.bounds.calendars);
-    let calendars = compile(status)?;
-    let look = || {
-        let recurrence = compile_schedule(&task.spec, zones).ok()?;
-        Some(NextOccurrenceFacts::compute(status, &mut Occurrences::new(&recurrence, &calendars)))
-    };
-    // If the time zone is missing, the answer omits this part.
-    let mut facts = catch_panic(look).flatten().unwrap_or_default();
-    if let NextRun::At(at) = facts.open.or(facts.after_pause).unwrap_or(status.next) {
-        let calendars = &mut compile;
-        facts.needs = PairingInputs { zones, calendars }.describe_pairs(view, (task, status), at)?;
-    }
-    Ok(facts)
 }
 
 /// Reads a task with what its pause and calendars make of its next occurrence. That is a search, so it blocks.

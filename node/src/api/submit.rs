@@ -18,7 +18,7 @@ use sched_core::plan::{WorkerRequirements, first_run};
 use sched_core::schedule::{Occurrences, Schedule};
 use sched_core::tables::View;
 use sched_core::task::{Policy, compile_schedule};
-use sched_core::{Rejection, Timestamp, validate};
+use sched_core::{Rejection, TaskId, Timestamp, validate};
 use sched_document::{Context, Document};
 use sched_proto::convert::{self, from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
@@ -81,6 +81,7 @@ async fn submit_batch(
     assign: AssignMode,
 ) -> Vec<Result<SubmitReply, Failure>> {
     let count = requests.len();
+    let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
     if let Err(full) = disk_guard::reject_if_disks_low(&api.leadership) {
         return vec![Err(convert::failure_from_reject(&full)); count];
     }
@@ -135,13 +136,35 @@ async fn submit_batch(
     items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
     let mut results =
         if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await }.into_iter();
-    answers
+    let mut replies: Vec<_> = answers
         .into_iter()
         .map(|answer: Result<Vec<String>, Failure>| {
             let warnings = answer?;
             to_submit_reply(api, results.next()).map(|reply| SubmitReply { warnings, ..reply })
         })
-        .collect()
+        .collect();
+    if !advised.is_empty() {
+        add_advice(api, caller, advised, &mut replies).await;
+    }
+    replies
+}
+
+/// Adds the slower warnings to the replies at these positions. The tasks are accepted, so a failure here only loses warnings.
+async fn add_advice(
+    api: &ApiContext,
+    caller: &Caller,
+    positions: Vec<usize>,
+    replies: &mut [Result<SubmitReply, Failure>],
+) {
+    let tasks =
+        positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
+    let (leadership, view) = (api.leadership.clone(), api.replica.view());
+    let advise = move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id).or_stop());
+    for (index, warnings) in api.auth.effort.run_each(caller.principal, tasks, advise).await.unwrap_or_default() {
+        if let Ok(reply) = &mut replies[index] {
+            reply.warnings.extend(warnings);
+        }
+    }
 }
 
 fn task_preparation_failure() -> Failure {
@@ -250,6 +273,8 @@ impl<V: View> SubmitContext<V> {
         calendars: &mut CalendarCache,
         mut request: SubmitRequest,
     ) -> Result<CommandWithOrigin, Rejection> {
+        // The wish for advice is no part of the content, so a request key can be repeated through another front end.
+        request.advise = false;
         let asked = RequestContext::from_request(&self.caller, &mut request)?;
         Ok(asked.to_proposal_item(self.build_submit_command(calendars, &asked, request)?))
     }
@@ -317,6 +342,7 @@ mod tests {
             }),
             late_ok: false,
             document: None,
+            advise: false,
         }
     }
 

@@ -3,9 +3,9 @@
 
 use super::ApiContext;
 use super::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
-use super::reads::{compute_next_occurrence, read_barrier, task_to_wire, with_next_occurrence};
+use super::reads::{read_barrier, task_to_wire, with_next_occurrence};
 use crate::auth::Caller;
-use crate::calendars::CalendarCache;
+use crate::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY, decode_run_id};
 use crate::status;

@@ -1,18 +1,23 @@
 //! Warnings about a task whose runs or notifications would fail. It is accepted all the same: a secret may be set later.
+//!
+//! [`advise`] adds the warnings that depend on workers and on the schedule. They need a search, so a submit gets them only on request.
 
+use crate::calendars::{CalendarCache, compute_next_occurrence};
 use crate::leader::notify::{Endpoint, check_relay};
-use crate::leader::{find_secret, may_use_secret};
+use crate::leader::{Leadership, find_secret, may_use_secret};
 use crate::secrets::may_send_to;
-use crate::shared::SharedNodeState;
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use sched_core::access::{NamespaceRules, Secret};
 use sched_core::channel::{Channel, Format};
+use sched_core::plan::WorkerRequirements;
 use sched_core::problem::{Problem, ProblemId, find_receivers};
+use sched_core::schedule::{Schedule, Zones, describe_skipped_months};
 use sched_core::tables::View;
-use sched_core::task::{NotifyRule, NotifyTarget, Policy, TaskSpec, signing_secrets};
+use sched_core::task::{NextRun, NotifyRule, NotifyTarget, Policy, Task, TaskSpec, TaskStatus, signing_secrets};
 use sched_core::text::truncate_for_message;
-use sched_core::{StorageFault, TaskId};
-use sched_proto::action::{Action, secret_names, with_action_summary};
+use sched_core::{StorageFault, TaskId, Timestamp};
+use sched_proto::action::{Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_names, with_action_summary};
 
 /// Returns the warnings about a stored task. The rules of its namespace may be newer than it is.
 pub(super) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
@@ -65,6 +70,67 @@ pub(super) fn for_definition(
         }
     }
     Ok(warnings)
+}
+
+/// Returns warnings that a stored task will not run when its owner expects it to.
+pub(super) fn advise(leadership: &Leadership, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
+    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
+        return Ok(Vec::new());
+    };
+    let shared = &leadership.auth.shared;
+    let warnings = [
+        check_next_run(shared, view, &task, &status),
+        check_months(shared, &task.spec),
+        check_workers(leadership, &status),
+    ];
+    Ok(warnings.into_iter().flatten().collect())
+}
+
+/// Warns that a calendar closes the next occurrence.
+fn check_next_run(shared: &SharedNodeState, view: &impl View, task: &Task, status: &TaskStatus) -> Option<String> {
+    if task.spec.bounds.calendars.is_empty() {
+        return None;
+    }
+    let ahead = compute_next_occurrence(view, &shared.zones, &mut CalendarCache::default(), task, status).or_stop();
+    let (calendar, _) = ahead.closed?;
+    let NextRun::At(next) = ahead.after_pause.unwrap_or(status.next) else {
+        return None;
+    };
+    let zone = task.spec.time_zone().and_then(|zone| shared.zones.zone(zone)).unwrap_or(jiff::tz::TimeZone::UTC);
+    let clock = |at: Timestamp| {
+        let zoned = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?.to_zoned(zone.clone());
+        Some(zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
+    };
+    let open = match ahead.open {
+        Some(NextRun::At(open)) => format!("the next run is on {}", clock(open)?),
+        _ => "there is no later run".to_owned(),
+    };
+    let next = clock(next)?;
+    Some(format!("{next} is closed by calendar {calendar:?}; {open}. --on-closed before or after moves such a run"))
+}
+
+/// Warns of a schedule that skips the months or years that do not have its day.
+fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
+    let skipped = describe_skipped_months(&spec.schedule, spec.name.as_deref().unwrap_or_default(), &*shared.zones)?;
+    let last_day = if matches!(spec.schedule, Schedule::Cron { .. }) { "L" } else { "BYMONTHDAY=-1" };
+    Some(format!("{skipped}; {last_day} stands for the last day of a month"))
+}
+
+/// Warns that no worker has the queue and the labels that a task requires.
+pub(super) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
+    let (queue, placement) = (status.queue.as_deref(), &status.policy.run.placement);
+    let wanted = WorkerRequirements::for_new_run(&status.namespace, queue, placement);
+    if (queue.is_none() && placement.require.is_empty()) || leadership.term()?.registry.has_matching_worker(&wanted) {
+        return None;
+    }
+    let labels = placement.require.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ");
+    Some(match queue {
+        None => format!("no worker has {labels} now"),
+        Some(queue) if !labels.is_empty() => format!("no worker of queue {queue:?} has {labels} now"),
+        Some(CONTAINER_QUEUE) => "no worker runs containers now; start one with --containers auto".into(),
+        Some(KUBERNETES_QUEUE) => "no worker runs Jobs of Kubernetes now; start one with --kubernetes NAMESPACE".into(),
+        Some(queue) => format!("no worker serves queue {queue:?} now"),
+    })
 }
 
 /// Warns of an address to which this node cannot send.

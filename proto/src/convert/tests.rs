@@ -309,6 +309,7 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
         task: Some(to_wire::task_spec(&full_task_spec())),
         late_ok: true,
         document: None,
+        advise: false,
     };
     let good = request.encode_to_vec();
     let mut numbers = XorShiftRng(0x5eed);

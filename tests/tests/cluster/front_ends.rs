@@ -145,3 +145,19 @@ fn every_front_end_reports_a_cluster_without_workers() {
         Ok(())
     });
 }
+
+#[test]
+fn command_line_and_http_give_the_same_warnings() {
+    scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
+        cluster.cli_ok(&["calendar", "set", "holidays", "--day", "2037-01-31"]).await?;
+        let schedule = json!({"rrule": "FREQ=MONTHLY", "dtstart": "2037-01-31T12:00:00Z", "calendars": ["holidays"]});
+        for front_end in [FrontEnd::JsonFile, FrontEnd::Post, FrontEnd::Put] {
+            let document = json!({"name": format!("{front_end:?}"), "schedule": schedule, "action": {"queue": "none"}});
+            let reply = front_end.submit(cluster, &document).await?;
+            for warning in ["no worker serves queue", "without day 31 are skipped", "next run is on Tue 2037-03-31"] {
+                ensure!(reply.contains(warning), "{front_end:?} lacks {warning:?}: {reply}");
+            }
+        }
+        Ok(())
+    });
+}

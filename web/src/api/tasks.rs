@@ -10,7 +10,8 @@ use crate::problem::Problem;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::Response;
 use sched_core::ids::TaskRef;
-use sched_core::task::{PolicySpec, TaskSpec};
+use sched_core::session::ACTION_KIND_QUEUE_PREFIX;
+use sched_core::task::{PolicySpec, ScheduleKind, TaskSpec};
 use sched_core::{Rejection, TaskId, Timestamp};
 use sched_document::request::{Backfill, DeleteHistory, Dequeue, ListOutcomes, ListTasks, MoveTask, Pause, Time};
 use sched_document::view::{
@@ -142,6 +143,7 @@ fn build_submit_request(task: &Task, key: &IdempotencyKey) -> v1::SubmitRequest 
         task: Some(task.to_message()),
         late_ok: task.late_ok,
         document: None,
+        advise: false,
     }
 }
 
@@ -174,7 +176,11 @@ impl SubmitQuery {
 async fn submit(input: &ParsedRequest, query: SubmitQuery) -> HandlerResult {
     let mut task = read_task(input).await?;
     query.apply_to(std::slice::from_mut(&mut task))?;
-    let reply = input.call_grpc(build_submit_request(&task, &input.key)).await?;
+    // Libraries enqueue their jobs here, at a high rate, and nobody reads their warnings.
+    let is_job = ScheduleKind::from_schedule(&task.spec.schedule) == ScheduleKind::OneShot
+        && task.spec.action.queue.as_ref().is_some_and(|queue| !queue.starts_with(ACTION_KIND_QUEUE_PREFIX));
+    let reply =
+        input.call_grpc(v1::SubmitRequest { advise: !is_job, ..build_submit_request(&task, &input.key) }).await?;
     let handle = ChangedTaskView::from(reply);
     Ok(created_response(format!("tasks/{}", handle.id), &handle))
 }

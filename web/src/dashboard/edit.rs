@@ -338,6 +338,7 @@ async fn save_task(
             task: Some(task.to_message()),
             late_ok: task.late_ok,
             document: None,
+            advise: true,
         };
         let reply = visit.grpc_client().submit(request).await?.into_inner();
         let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));

@@ -77,7 +77,7 @@ pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
 /// The reply to a command on a run; nothing when the command was another.
 pub fn run_reply(reply: &Reply) -> Option<v1::RunReply> {
     match reply {
-        Reply::Run { run, task } => Some(v1::RunReply { run: run.map(run_id), task: task.0 }),
+        Reply::Run { run, task } => Some(v1::RunReply { run: run.map(run_id), task: task.0, warnings: Vec::new() }),
         _ => None,
     }
 }

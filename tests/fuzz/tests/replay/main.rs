@@ -369,6 +369,7 @@ fn wire_seeds() -> Vec<Vec<u8>> {
                 }),
                 late_ok: true,
                 document: None,
+                advise: false,
             };
             [&[0][..], &request.encode_to_vec()].concat()
         })

@@ -284,6 +284,7 @@ impl Client {
             }),
             late_ok: true,
             document: None,
+            advise: false,
         };
         let (sent, asked_ms) = (request.clone(), self.env.now_ms());
         let answer = self

@@ -61,6 +61,7 @@ impl Cluster {
                 }),
                 late_ok: true,
                 document: None,
+                advise: false,
             }
         };
         let items: Vec<_> = (0..TASKS_PER_KIND).map(item).collect();
