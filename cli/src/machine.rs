@@ -14,7 +14,6 @@ use std::fs::{self, File, Permissions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 use std::time::{Duration, UNIX_EPOCH};
 use tempfile::NamedTempFile;
 
@@ -83,9 +82,8 @@ pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
     if let Some((_, host)) = args.require.iter().find(|(key, _)| key == "host") {
         return Ok(host.clone());
     }
-    let path = Path::new("/proc/sys/kernel/hostname");
-    let name = fs::read_to_string(path).map_err(file_error(path))?;
-    Ok(name.trim().split('.').next().unwrap_or_default().to_owned())
+    let name = sched_client::machine::host_name().map_err(CliError::Failed)?;
+    Ok(name.split('.').next().unwrap_or_default().to_owned())
 }
 
 /// Returns a conversion that adds the path to an error.
@@ -130,13 +128,7 @@ fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
 }
 
 fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
-    let failed = |why: &str| CliError::Failed(format!("systemctl {}: {}", arguments.join(" "), why.trim()));
-    let output = Command::new("systemctl").args(arguments).env("TZ", "UTC").output();
-    let output = output.map_err(|error| failed(&error.to_string()))?;
-    if !output.status.success() {
-        return Err(failed(&String::from_utf8_lossy(&output.stderr)));
-    }
-    Ok(String::from_utf8_lossy(&output.stdout).into_owned())
+    sched_client::machine::systemctl(arguments).map_err(CliError::Failed)
 }
 
 /// Returns `User` of a service, which may be empty. systemd also knows the drop-ins of generators and of `systemctl set-property`.

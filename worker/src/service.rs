@@ -5,12 +5,12 @@
 use crate::config::{WorkerConfig, WorkerSettings};
 use clap::parser::ValueSource;
 use clap::{ArgMatches, Args as _};
+use sched_client::machine::systemctl;
 use sched_client::{Client, v1};
 use sched_trust::{Token, replace_private_file};
 use std::fs;
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::process::Command;
 
 /// Folder of settings, keys and tokens.
 pub const SETTINGS_DIR: &str = "/etc/sched";
@@ -78,18 +78,9 @@ impl Service {
     /// # Errors
     /// It does not start.
     pub fn start(&self) -> Result<(), String> {
-        let started = systemctl(&["enable", self.name]).and_then(|()| systemctl(&["restart", self.name]));
-        started.map_err(|e| format!("{e}; `journalctl --unit {}` has the reason", self.name))
+        let started = systemctl(&["enable", self.name]).and_then(|_| systemctl(&["restart", self.name]));
+        started.map(drop).map_err(|e| format!("{e}; `journalctl --unit {}` has the reason", self.name))
     }
-}
-
-fn systemctl(args: &[&str]) -> Result<(), String> {
-    let problem = match Command::new("systemctl").args(args).output() {
-        Ok(output) if output.status.success() => return Ok(()),
-        Ok(output) => String::from_utf8_lossy(&output.stderr).lines().next().unwrap_or_default().to_owned(),
-        Err(e) => e.to_string(),
-    };
-    Err(format!("systemctl {}: {}", args.join(" "), problem.trim_end_matches('.')))
 }
 
 /// Reads a token or key from standard input, which no list of processes shows.

@@ -162,7 +162,7 @@ fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
 
 /// The host's own name, as far as it makes a name.
 pub(crate) fn hostname() -> String {
-    let name = fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let name = sched_client::machine::host_name().unwrap_or_default();
     let plain: String = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c)).collect();
     // A name has 256 bytes.
     let short: String = plain.chars().take(200).collect();

@@ -37,6 +37,8 @@ mod clock;
 mod endpoint;
 mod error;
 mod logs;
+#[doc(hidden)]
+pub mod machine;
 mod request;
 mod targets;
 mod trace;
