@@ -1,18 +1,19 @@
-//! Generates the wire types and services from `proto/*.proto`; protox needs no protoc.
+//! Generates the wire types, their JSON form and the services from `proto/*.proto`; protox needs no protoc.
 
-use protox::prost_reflect::DescriptorPool;
-use protox::prost_reflect::prost_types::FileDescriptorSet;
+use protox::prost_reflect::{DescriptorPool, DynamicMessage, FieldDescriptor, FileDescriptor, Kind, MessageDescriptor};
 use std::path::PathBuf;
+
+const DERIVE_JSON: &str = "#[derive(serde::Serialize, serde::Deserialize, schemars::JsonSchema)]";
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {
     println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(
-        ["scheduler.proto", "access.proto", "maintenance.proto", "worker.proto", "peer.proto"],
-        ["proto"],
-    )?;
+    let mut compiler = protox::Compiler::new(["proto"])?;
+    compiler.include_source_info(true).include_imports(true);
+    compiler.open_files(["scheduler.proto", "access.proto", "maintenance.proto", "worker.proto", "peer.proto"])?;
+    let pool = compiler.descriptor_pool();
     let out = PathBuf::from(std::env::var("OUT_DIR")?);
-    std::fs::write(out.join("rpc.rs"), rpc_impls(&descriptors))?;
-    let pool = DescriptorPool::from_file_descriptor_set(descriptors.clone())?;
+    std::fs::write(out.join("rpc.rs"), rpc_impls(&pool))?;
+    std::fs::write(out.join("json.rs"), pool.all_messages().filter_map(json_impl).collect::<String>())?;
     std::fs::write(out.join("wire.txt"), describe_wire(&pool))?;
     tonic_prost_build::configure()
         // Callers build their channels themselves; a generated `connect` would also clash with the worker's call of that name.
@@ -25,6 +26,9 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         .type_attribute(".sched.v1.HttpAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.ContainerAction", "#[derive(Eq)]")
         .type_attribute(".sched.v1.Action.kind", "#[derive(Eq)]")
+        // Requests in JSON contain these two, so they are read as well as written.
+        .type_attribute(".sched.v1.AllowList", format!("{DERIVE_JSON} #[serde(transparent)]"))
+        .type_attribute(".sched.v1.SignOnRule", format!("{DERIVE_JSON} #[serde(deny_unknown_fields)]"))
         // They contain secrets: `src/secret.rs` shows the rest.
         .skip_debug([
             ".sched.worker.v1.Run",
@@ -33,38 +37,115 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             ".sched.v1.BackupRequest",
             ".sched.v1.SetProviderRequest",
         ])
-        .compile_fds(descriptors)?;
+        .compile_fds(compiler.file_descriptor_set())?;
     Ok(())
 }
 
 /// Implements the traits of `src/rpc.rs` for the request of each call of the client API.
-fn rpc_impls(descriptors: &FileDescriptorSet) -> String {
+fn rpc_impls(pool: &DescriptorPool) -> String {
     let mut code = String::new();
-    for file in descriptors.file.iter().filter(|file| file.package() == "sched.v1") {
-        let methods =
-            file.service.iter().flat_map(|service| service.method.iter().map(move |method| (service.name(), method)));
-        for (service, method) in methods {
-            let [request, reply] =
-                [method.input_type(), method.output_type()].map(|name| name.trim_start_matches(".sched.v1."));
-            let call = method.name();
-            let messages = file.message_type.iter().filter(|message| message.name() == request);
-            let mut fields = messages.flat_map(|message| &message.field);
-            let key = fields.find(|field| field.type_name() == ".sched.v1.RequestKey");
+    for service in pool.services().filter(|service| service.package_name() == "sched.v1") {
+        for method in service.methods() {
+            let (input, output) = (method.input(), method.output());
+            let (service, call, request, reply) = (service.name(), method.name(), input.name(), output.name());
+            let key = input.fields().find(|field| has_message_type(field, "RequestKey"));
             let key = key.map_or("None".to_owned(), |field| format!("Some(&mut self.{})", field.name()));
+            let mut comments = Vec::new();
+            for field in input.fields() {
+                comments.push((field.name().to_owned(), field_comment(&field)));
+                for inner in field.kind().as_message().into_iter().flat_map(MessageDescriptor::fields) {
+                    comments.push((format!("{}.{}", field.name(), inner.name()), field_comment(&inner)));
+                }
+            }
             code += &format!(
                 "impl Rpc for v1::{request} {{
                     type Reply = v1::{reply};
                     const CALL: Call = Call::{call};
                     const PATH: &'static str = \"/sched.v1.{service}/{call}\";
+                    const FIELD_COMMENTS: &'static [(&'static str, &'static str)] = &{comments:?};
                     fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>> {{ {key} }}
                 }}\n"
             );
-            if !method.client_streaming() && !method.server_streaming() {
+            if !method.is_client_streaming() && !method.is_server_streaming() {
                 code += &format!("impl UnaryRpc for v1::{request} {{}}\n");
             }
         }
     }
     code
+}
+
+/// Lists the properties of a message for `src/json.rs`, if it has a JSON form. `proto/json.proto` has the rules.
+fn json_impl(message: MessageDescriptor) -> Option<String> {
+    let schema = option(&message.options(), "schema")?;
+    let mut code = String::new();
+    // The computed properties stand together, in the place of the first field that they come from.
+    let mut computed = Some("message.add_computed(out);\n".to_owned());
+    // Properties have the order of the file, not that of the field numbers.
+    for declared in &message.descriptor_proto().field {
+        let field = message.get_field_by_name(declared.name())?;
+        let (options, description) = (field.options(), field_comment(&field));
+        let name = option(&options, "rename").unwrap_or_else(|| field.name().replace("_unix_ms", ""));
+        let form = option(&options, "json").unwrap_or_default();
+        let place = format!("message.{}", field.name());
+        let mut value = json_value(&field, &place, &form);
+        if let Some(flag) = option(&options, "null_if") {
+            value = format!("(!message.{flag}).then_some({value})");
+        }
+        code += &match form.as_str() {
+            "HIDDEN" => continue,
+            "COMPUTED" => computed.take().unwrap_or_default(),
+            "FLATTEN" => format!("{place}.as_ref().unwrap_or(&Default::default()).add_properties(out);\n"),
+            "NULL_IF_EMPTY" => format!("out.add({name:?}, {description:?}, is_set(&{place}).then_some({value}));\n"),
+            "OMIT_IF_EMPTY" => {
+                format!("out.add_if_some({name:?}, {description:?}, is_set(&{place}).then_some({value}));\n")
+            }
+            _ => format!("out.add({name:?}, {description:?}, {value});\n"),
+        };
+    }
+    let description = comment(&message.parent_file(), message.path());
+    Some(format!("object!({}, {schema:?}, {description:?}, |message, out| {{\n{code}}});\n", message.name()))
+}
+
+/// Returns the expression for the value of a field in JSON. `place` is the expression for the field itself.
+fn json_value(field: &FieldDescriptor, place: &str, form: &str) -> String {
+    let convert = match field.kind() {
+        Kind::Enum(_) => return format!("State({place}())"),
+        Kind::Int64 if field.name().ends_with("_unix_ms") => "Instant::from",
+        Kind::Uint64 if form == "QUOTED" => "quoted",
+        _ if has_message_type(field, "Param") => return format!("params_by_key(&{place})"),
+        _ => return format!("&{place}"),
+    };
+    if field.is_list() {
+        format!("Vec::from_iter({place}.iter().copied().map({convert}))")
+    } else if field.supports_presence() {
+        format!("{place}.map({convert})")
+    } else {
+        format!("{convert}({place})")
+    }
+}
+
+fn has_message_type(field: &FieldDescriptor, name: &str) -> bool {
+    field.kind().as_message().is_some_and(|message| message.name() == name)
+}
+
+/// Returns an option of `proto/json.proto`, if it is set: a string, or the name of a value of an enumeration.
+fn option(options: &DynamicMessage, name: &str) -> Option<String> {
+    let (extension, value) = options.extensions().find(|(extension, _)| extension.name() == name)?;
+    match extension.kind() {
+        Kind::Enum(values) => Some(values.get_value(value.as_enum_number()?)?.name().to_owned()),
+        _ => value.as_str().map(str::to_owned),
+    }
+}
+
+fn field_comment(field: &FieldDescriptor) -> String {
+    comment(&field.parent_file(), field.path())
+}
+
+/// Returns the comment above a part of a file, in one line.
+fn comment(file: &FileDescriptor, path: &[i32]) -> String {
+    let mut locations = file.file_descriptor_proto().source_code_info.iter().flat_map(|info| &info.location);
+    let comment = locations.find(|location| location.path == path).map(|location| location.leading_comments());
+    comment.unwrap_or_default().trim().replace('\n', "")
 }
 
 /// Lists what programs of another release rely on: a line for each call, field and value of an enumeration.
@@ -75,13 +156,13 @@ fn describe_wire(pool: &DescriptorPool) -> String {
             lines += &format!("{} {} {}\n", call.full_name(), call.input().name(), call.output().name());
         }
     }
-    for message in pool.all_messages() {
+    for message in pool.all_messages().filter(|message| message.package_name().starts_with("sched.")) {
         for field in message.fields() {
             let list = if field.is_list() { "[]" } else { "" };
             lines += &format!("{} {} {:?}{list}\n", field.full_name(), field.number(), field.kind());
         }
     }
-    for enumeration in pool.all_enums() {
+    for enumeration in pool.all_enums().filter(|enumeration| enumeration.package_name().starts_with("sched.")) {
         for value in enumeration.values() {
             lines += &format!("{} {}\n", value.full_name(), value.number());
         }

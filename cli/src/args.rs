@@ -349,8 +349,9 @@ pub(crate) struct Dequeue {
     /// The tasks
     #[arg(value_name = "ID|NAME", required = true)]
     pub(crate) tasks: Vec<String>,
-    #[command(flatten)]
-    pub(crate) request: request::Dequeue,
+    /// Also cancel the live runs, which otherwise continue
+    #[arg(long)]
+    pub(crate) kill: bool,
 }
 
 #[derive(Args, Debug)]

@@ -46,10 +46,10 @@ use sched_core::text::closest_match;
 use sched_core::trace::TraceContext;
 use sched_core::{Timestamp, validate};
 use sched_document::request::RequestScope;
-use sched_document::view::State;
 use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
 use sched_proto::rpc::PagedRpc;
+use sched_proto::show::State;
 use sched_trust::{Credentials, UntrustedServerError, is_loopback};
 use serde::Serialize;
 use std::ffi::OsString;
@@ -453,12 +453,17 @@ async fn call_for_each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
                 if is_single {
                     return (results, Err(error));
                 }
-                output::print_message(&format!("schedcli: {}", output::escape_controls(&error.to_string())));
-                outcome = outcome.and(Err(CliError::AlreadyReported(error.exit_code())));
+                outcome = outcome.and(Err(report_error(&error)));
             }
         }
     }
     (results, outcome)
+}
+
+/// Prints the error about one of several items, so that the others can go on.
+fn report_error(error: &CliError) -> CliError {
+    output::print_message(&format!("schedcli: {}", output::escape_controls(&error.to_string())));
+    CliError::AlreadyReported(error.exit_code())
 }
 
 /// Reads a list up to its limit, keeps the entries that `keep` selects, and says if there are more.

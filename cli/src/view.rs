@@ -1,10 +1,12 @@
-//! Tables for people. Their data comes from [`sched_document::view`], and is also written as JSON and YAML.
+//! Tables for people. Their data comes from replies, which are also written as JSON and YAML.
 
 use crate::table::{Table, escape_line};
-use sched_core::task::POLICIES;
+use sched_core::task::{POLICIES, TaskSpec};
 use sched_core::text::mask_passwords;
-use sched_document::view::{AppliedTaskView, ChangedTaskView, Instant, TaskDetails, TaskView};
+use sched_document::view::{AppliedTaskView, TaskDetails};
 use sched_document::{Document, fields, name};
+use sched_proto::show::{State, decode_task_spec, next_run_time};
+use sched_proto::v1;
 use std::fmt::{Display, Write as _};
 
 /// Writes a table's cell, which may be empty.
@@ -14,11 +16,11 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 }
 
 /// Lists tasks after a change.
-pub(crate) fn format_task_handles(handles: &[ChangedTaskView]) -> String {
+pub(crate) fn format_task_handles(handles: &[v1::TaskReply]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN"]);
     for handle in handles {
-        let (name, next) = (or_dash(handle.name.as_deref()), format_handle_next_run(handle));
-        let state = format_state(or_dash(handle.state), handle.paused);
+        let (name, next) = (or_dash(handle.name.as_deref()), format_next_run(handle));
+        let state = format_handle_state(handle);
         table.add_row([handle.id.to_string(), name, state, or_dash(next.as_deref())]);
     }
     table.render()
@@ -28,57 +30,32 @@ pub(crate) fn format_task_handles(handles: &[ChangedTaskView]) -> String {
 pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "RESULT"]);
     for AppliedTaskView { task, result, note } in list {
-        let (name, next) = (or_dash(task.name.as_deref()), format_handle_next_run(task));
+        let (name, next) = (or_dash(task.name.as_deref()), format_next_run(task));
         let id = if task.id == 0 { "-".to_owned() } else { task.id.to_string() };
-        let note = note
-            .as_ref()
-            .map(|note| format!("; {}", time::localize_instants(note, &task.time_zone)))
-            .unwrap_or_default();
-        table.add_row([
-            id,
-            name,
-            format_state(or_dash(task.state), task.paused),
-            or_dash(next.as_deref()),
-            format!("{result}{note}"),
-        ]);
+        let note =
+            note.as_ref().map(|note| format!("; {}", time::localize_instants(note, &task.zone))).unwrap_or_default();
+        table.add_row([id, name, format_handle_state(task), or_dash(next.as_deref()), format!("{result}{note}")]);
     }
     table.render()
 }
 
-/// Writes an instant on the clock of the task's zone.
-fn format_in_task_zone(task: &TaskView, instant: Option<Instant>) -> Option<String> {
-    time::format_instant(instant, &task.time_zone)
+/// A task that a dry run would create has no state.
+fn format_handle_state(task: &v1::TaskReply) -> String {
+    format_state(or_dash((task.state() != v1::TaskState::Unspecified).then(|| State(task.state()))), task.paused)
 }
 
-fn format_task_state(task: &TaskView) -> String {
-    match task.waiting {
-        true => format_state("WAITING", task.paused),
-        false => format_state(task.state, task.paused),
-    }
+fn format_task_state(task: &v1::Task) -> String {
+    let state = if task.waiting { "WAITING".to_owned() } else { State(task.state()).to_string() };
+    format_state(state, task.pause.is_some())
 }
 
 /// Writes when a task runs next, taking closed days into account.
-fn format_next_run(task: &TaskView) -> Option<String> {
-    let next = format_in_task_zone(task, task.next_run);
-    let open = format_in_task_zone(task, task.next_open_run);
-    format_next_run_allowed_by_calendars(next, open, task.closed_by.as_deref())
-}
-
-fn format_handle_next_run(task: &ChangedTaskView) -> Option<String> {
-    let next = time::format_instant(task.next_run, &task.time_zone);
-    let open = time::format_instant(task.next_open_run, &task.time_zone);
-    format_next_run_allowed_by_calendars(next, open, task.closed_by.as_deref())
-}
-
-fn format_next_run_allowed_by_calendars(
-    next: Option<String>,
-    open: Option<String>,
-    closed_by: Option<&str>,
-) -> Option<String> {
-    let Some(calendar) = closed_by else {
+fn format_next_run(task: &v1::TaskReply) -> Option<String> {
+    let next = time::format_instant(next_run_time(task.next_run), &task.zone);
+    let Some(calendar) = &task.closed_by else {
         return next;
     };
-    let open = open.unwrap_or_else(|| "no run".to_owned());
+    let open = time::format_instant(task.next_open_unix_ms, &task.zone).unwrap_or_else(|| "no run".to_owned());
     Some(format!("{open} ({} is closed by {calendar})", next.unwrap_or_default()))
 }
 
@@ -88,25 +65,28 @@ fn format_state(state: impl Display, paused: bool) -> String {
 }
 
 /// Lists tasks, with their namespaces if these differ.
-pub(crate) fn format_task_table(tasks: &[TaskView], is_wide: bool) -> String {
-    let has_namespaces = tasks.windows(2).any(|pair| pair[0].namespace != pair[1].namespace);
+pub(crate) fn format_task_table(tasks: &[v1::Task], is_wide: bool) -> String {
+    let namespace = |task: &v1::Task| task.spec.as_ref().map(|spec| spec.namespace.clone()).unwrap_or_default();
+    let has_namespaces = tasks.windows(2).any(|pair| namespace(&pair[0]) != namespace(&pair[1]));
     let mut header = vec!["ID", "NAME", "STATE", "LAST", "NEXT RUN", "SCHEDULE", "ACTION"];
     if has_namespaces {
         header.insert(1, "NAMESPACE");
     }
     let mut table = Table::new(&header);
     for task in tasks {
+        let (handle, spec) = (v1::TaskReply::from(task), decode_task_spec(task));
+        let schedule = spec.as_ref().map(|spec| spec.schedule.to_string()).unwrap_or_default();
         let mut row = vec![
             task.id.to_string(),
-            or_dash(task.name.as_ref().or(task.job_title.as_ref())),
+            or_dash(handle.name.clone().or_else(|| spec.as_ref().and_then(TaskSpec::job_title))),
             format_task_state(task),
-            or_dash(task.last),
-            if is_wide { or_dash(task.next_run) } else { or_dash(format_next_run(task)) },
-            if is_wide { task.schedule.clone() } else { time::localize_instants(&task.schedule, &task.time_zone) },
-            task.action.clone(),
+            or_dash(task.recent().find(|outcome| *outcome != v1::Mark::Skipped).map(State)),
+            if is_wide { or_dash(next_run_time(task.next_run)) } else { or_dash(format_next_run(&handle)) },
+            if is_wide { schedule } else { time::localize_instants(&schedule, &handle.zone) },
+            task.action_line(),
         ];
         if has_namespaces {
-            row.insert(1, task.namespace.clone());
+            row.insert(1, namespace(task));
         }
         table.add_row(row);
     }
@@ -129,10 +109,12 @@ pub(crate) fn format_key_values(pairs: &[(&str, Option<String>)]) -> String {
 /// Shows one task.
 pub(crate) fn task_details(details: &TaskDetails) -> String {
     let task = &details.task;
-    let labels: Vec<_> = task.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let (handle, spec) = (v1::TaskReply::from(task), task.spec.clone().unwrap_or_default());
+    let clock = |unix_ms: Option<i64>| time::format_instant(unix_ms, &handle.zone);
+    let labels: Vec<_> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
     let pause = task.pause.as_ref().map(|pause| {
-        let until = format_in_task_zone(task, pause.until).map(|until| format!(" until {until}")).unwrap_or_default();
-        let since = format_in_task_zone(task, Some(pause.since)).unwrap_or_default();
+        let until = clock(pause.until_unix_ms).map(|until| format!(" until {until}")).unwrap_or_default();
+        let since = clock(Some(pause.since_unix_ms)).unwrap_or_default();
         format!("since {since}{until} {}", pause.note)
     });
     // Children take run numbers, but only their parent counts as finished or failed.
@@ -143,23 +125,26 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
     let some = |text: &str| Some(text.to_owned());
     let mut text = format_key_values(&[
         ("id", some(&task.id.to_string())),
-        ("name", task.name.clone()),
-        ("namespace", some(&task.namespace)),
+        ("name", spec.name),
+        ("namespace", Some(spec.namespace)),
         ("state", Some(format_task_state(task))),
         ("paused", pause),
-        ("schedule", Some(time::localize_instants(&task.schedule, &task.time_zone))),
-        ("time zone", some(&task.time_zone)),
-        ("next run", format_next_run(task)),
-        ("searched again", format_in_task_zone(task, task.searched_again_at)),
-        ("action", some(&task.action)),
+        (
+            "schedule",
+            decode_task_spec(task).map(|spec| time::localize_instants(&spec.schedule.to_string(), &handle.zone)),
+        ),
+        ("time zone", some(&handle.zone)),
+        ("next run", format_next_run(&handle)),
+        ("searched again", time::format_instant(task.searched_again_at(), &handle.zone)),
+        ("action", Some(task.action_line())),
         ("labels", Some(labels.join(", "))),
-        ("owner", some(&task.owner)),
+        ("owner", Some(spec.owner)),
         ("created by", some(&task.by)),
-        ("description", some(&task.description)),
+        ("description", Some(spec.description)),
         ("generation", some(&task.generation.to_string())),
-        ("created", format_in_task_zone(task, Some(task.created_at))),
-        ("last scheduled", format_in_task_zone(task, task.last_scheduled_at)),
-        ("ended", format_in_task_zone(task, task.ended_at)),
+        ("created", clock(Some(task.created_at_unix_ms))),
+        ("last scheduled", clock(task.last_scheduled_at_unix_ms)),
+        ("ended", clock(task.ended_at_unix_ms)),
         (
             "runs",
             Some(format!(
@@ -167,21 +152,21 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
                 task.runs_created, task.finished, task.failed
             )),
         ),
-        ("live", Some(task.live.join(" "))),
-        ("deferred", Some(task.deferred.join(" "))),
+        ("live", Some(task.run_names(&task.live).join(" "))),
+        ("deferred", Some(task.run_names(&task.deferred).join(" "))),
     ]);
-    text.push_str(&format_extra_fields(details));
+    text.push_str(&format_extra_fields(details, &handle.zone));
     if !details.ledger.is_empty() {
         let mut table = Table::new(&["AT", "FACT", "FIRST", "LAST", "COUNT", "REASON"]);
         for line in &details.ledger {
-            let occurrence = |instant: Instant| time::format_occurrence(instant, &task.time_zone);
+            let occurrence = |unix_ms: i64| time::format_occurrence(unix_ms.into(), &handle.zone);
             table.add_row([
-                occurrence(line.at),
-                line.fact.to_owned(),
-                or_dash(line.first.map(occurrence).as_deref()),
-                or_dash(line.last.map(occurrence).as_deref()),
+                occurrence(line.at_unix_ms),
+                State(line.fact()).to_string(),
+                or_dash(line.first_unix_ms.map(occurrence).as_deref()),
+                or_dash(line.last_unix_ms.map(occurrence).as_deref()),
                 line.count.to_string(),
-                time::localize_instants(&line.reason, &task.time_zone),
+                time::localize_instants(&line.reason, &handle.zone),
             ]);
         }
         text.push('\n');
@@ -198,7 +183,7 @@ const EXTRA_FIELDS: [(&str, &[&str]); 2] = [
 
 /// Lists the fields that a task states besides its schedule and action, each under its name in a document, and the policies that the
 /// cluster's settings gave it.
-fn format_extra_fields(details: &TaskDetails) -> String {
+fn format_extra_fields(details: &TaskDetails, zone: &str) -> String {
     let Some(document) = &details.document else {
         return String::new();
     };
@@ -208,7 +193,7 @@ fn format_extra_fields(details: &TaskDetails) -> String {
         let mut pairs = present_fields(document, is_beside);
         if part == "schedule" {
             for (_, value) in &mut pairs {
-                *value = time::localize_instants(value, &details.task.time_zone);
+                *value = time::localize_instants(value, zone);
             }
         }
         text.push_str(&format_section(part, pairs));

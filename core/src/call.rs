@@ -184,6 +184,7 @@ calls! {
     ApplyApp        => Submitter, Namespace, Changes, Leader,  Slow,   "submit or change tasks";
     ListQueues      => Viewer,    Namespace, Reads,   AnyNode, Short,  "list queues";
     SettleQueue     => Submitter, Namespace, Changes, Leader,  Slow,   "retry or dismiss the failures of queues";
+    ChangeRuns      => Runner,    Namespace, Changes, Leader,  Short,  "retry, cancel or resolve runs";
 }
 
 impl Call {

@@ -1,9 +1,9 @@
 //! Days and intervals of calendars as people write them.
 
 use crate::parse_instant;
-use crate::view::parse_epoch_day;
 use jiff::tz::TimeZone;
 use sched_core::schedule::{Interval, Zones, day_bounds};
+use sched_proto::show::parse_epoch_day;
 use std::ops::RangeInclusive;
 
 /// Maximum number of days in a range. It is more than a calendar can hold, and limits the memory for a wrong range.

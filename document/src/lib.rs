@@ -3,7 +3,7 @@
 //! A [`Document`] maps the names of fields ([`fields()`]) to their texts. [`Document::to_task`] reads it, and [`Document::from_spec`] writes a task.
 //! Errors name fields by their place in a document, also within their texts, there in backticks; a command line puts its flags there.
 //!
-//! [`request`] has the other requests, and [`view`] the JSON form of answers. The crate prints nothing, and reads no files.
+//! [`request`] has the other requests, and [`view`] the output that is more than one message. The crate prints nothing, and reads no files.
 #![forbid(unsafe_code)]
 
 mod change;

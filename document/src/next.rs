@@ -1,8 +1,8 @@
 //! When a schedule occurs, and what it means in words.
 
-use crate::view::Instant;
 use sched_core::Timestamp;
 use sched_core::schedule::{ClockBehavior, NextOccurrence, Occurrences, Recurrence, Schedule};
+use sched_proto::show::Instant;
 use schemars::JsonSchema;
 use serde::Serialize;
 

@@ -1,12 +1,13 @@
 //! Requests as users write them. One struct gives the flags of a verb, the parameters of a route, and their description in OpenAPI.
-//! Its doc comments are the help texts.
+//! Its doc comments are the help texts. Only requests whose values must be translated, such as local times and ages, have such a struct:
+//! routes read all others straight into their messages.
 
 mod runs;
 mod tasks;
 mod value;
 
 pub use runs::{ListRuns, ResolveLostRun};
-pub use tasks::{Backfill, DeleteHistory, Dequeue, ListOutcomes, ListTasks, MoveTask, Pause};
+pub use tasks::{Backfill, DeleteHistory, ListOutcomes, ListTasks, MoveTask, Pause};
 pub use value::{Duration, InstantOrAge, Label, Time};
 
 use jiff::tz::TimeZone;

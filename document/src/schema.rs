@@ -56,7 +56,8 @@ fn section_schema(prefix: &str) -> Map<String, Value> {
                 properties.insert(rest.to_owned(), schema);
             }
             Some((name, _)) if !properties.contains_key(name) => {
-                let schema = section_schema(&format!("{prefix}{name}."));
+                let mut schema = section_schema(&format!("{prefix}{name}."));
+                schema.insert("description".to_owned(), format!("The task's {name}").into());
                 properties.insert(name.to_owned(), schema.into());
             }
             Some(_) => {}

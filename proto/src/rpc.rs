@@ -23,6 +23,8 @@ pub trait Rpc: Message + Default + Clone + 'static {
     const CALL: Call;
     /// Its path in gRPC.
     const PATH: &'static str;
+    /// The comment of each field in the `.proto` file, by its name; also of the fields of a field, such as `rules.http`.
+    const FIELD_COMMENTS: &'static [(&'static str, &'static str)] = &[];
 
     /// Returns the field for the request key; `None` for a call without one.
     fn key_mut(&mut self) -> Option<&mut Option<v1::RequestKey>>;

@@ -26,6 +26,7 @@ pub(crate) struct Problem {
 #[derive(Serialize, JsonSchema)]
 #[schemars(rename = "Problem")]
 pub(crate) struct ProblemDocument<'a> {
+    /// The status of the response.
     status: u16,
     /// The status in words.
     title: &'static str,

@@ -4,10 +4,10 @@ use super::{CommandContext, call_for_each};
 use crate::args::alerts::ChannelVerb;
 use crate::error::{CliError, REFUSED};
 use crate::table::Table;
+use crate::view::or_dash;
 use crate::{input, output};
 use sched_client::v1;
 use sched_core::limits::NOTIFY_URL_BYTES_MAX;
-use sched_document::view::{ChannelTestView, ChannelView};
 
 pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelVerb) -> Result<(), CliError> {
     let client = &cluster.client;
@@ -18,18 +18,17 @@ pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelV
                 None => String::from_utf8_lossy(&input::read_secret("Address: ", NOTIFY_URL_BYTES_MAX)?).into_owned(),
             };
             let request = v1::SetChannelRequest { request: None, name, address, format: format.unwrap_or_default() };
-            let channel = ChannelView::from(client.call(request).await?);
+            let channel = client.call(request).await?;
             cluster.print(&channel, |channel| format_channels(std::slice::from_ref(channel)))
         }
         ChannelVerb::Test { name } => {
-            let test = ChannelTestView::from(client.call(v1::TestChannelRequest { name }).await?);
+            let test = client.call(v1::TestChannelRequest { name }).await?;
             let verdict = if test.accepted { "accepted" } else { "not accepted" };
             cluster.print(&test, |test| format!("{verdict}: {}\n", output::escape_controls(&test.answer)))?;
             test.accepted.then_some(()).ok_or(CliError::AlreadyReported(REFUSED))
         }
         ChannelVerb::List => {
             let channels = client.call(v1::ListChannelsRequest {}).await?.channels;
-            let channels: Vec<_> = channels.into_iter().map(ChannelView::from).collect();
             cluster.print(&channels, |channels| format_channels(channels))
         }
         ChannelVerb::Delete { name } => {
@@ -50,12 +49,11 @@ pub(super) async fn dismiss(cluster: &CommandContext, ids: &[String]) -> Result<
     call_for_each(ids.iter().map(|id| (id.as_str(), id.as_str())), one).await.1
 }
 
-fn format_channels(channels: &[ChannelView]) -> String {
+fn format_channels(channels: &[v1::Channel]) -> String {
     let mut table = Table::new(&["NAME", "FORMAT", "DESTINATION", "DEFAULT", "PROBLEM"]);
     for channel in channels {
-        let (default, problem) =
-            (if channel.default { "yes" } else { "no" }, channel.problem.as_deref().unwrap_or("-"));
-        table.add_row([&channel.name, &channel.format, &channel.destination, default, problem].map(str::to_owned));
+        let (default, problem) = (if channel.is_default { "yes" } else { "no" }, or_dash(Some(&channel.problem)));
+        table.add_row([&channel.name, &channel.format, &channel.destination, default, &problem].map(str::to_owned));
     }
     table.render()
 }

@@ -14,7 +14,7 @@ use sched_core::ids::{TaskId, TaskRef};
 use sched_core::schedule::{Schedule, format_approx_duration};
 use sched_core::task::TaskSpec;
 use sched_core::text::decode_text_with_bom;
-use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
+use sched_document::view::AppliedTaskView;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -161,7 +161,7 @@ async fn add_next_occurrences(cluster: &CommandContext, accepted: &mut [(&Submis
         {
             applied.note = AppliedTaskView::needs_note(&task).or(applied.note.take());
             applied.task =
-                ChangedTaskView { warnings: std::mem::take(&mut applied.task.warnings), ..to_task_handle(task) };
+                v1::TaskReply { warnings: std::mem::take(&mut applied.task.warnings), ..v1::TaskReply::from(&task) };
         }
     }
 }
@@ -172,7 +172,7 @@ async fn find_tasks_to_prune(
     cluster: &CommandContext,
     prune: &PruneSelector,
     submissions: &[Submission],
-) -> Result<Vec<ChangedTaskView>, ClientError> {
+) -> Result<Vec<v1::TaskReply>, ClientError> {
     let mut kept: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
     for TaskSpec { namespace, name, .. } in submissions.iter().map(|submission| &submission.spec) {
         kept.entry(namespace).or_default().extend(name.as_deref());
@@ -189,7 +189,7 @@ async fn find_tasks_to_prune_in_namespace(
     namespace: &str,
     prune: &PruneSelector,
     kept: &BTreeSet<&str>,
-) -> Result<Vec<ChangedTaskView>, ClientError> {
+) -> Result<Vec<v1::TaskReply>, ClientError> {
     let request = v1::ListTasksRequest {
         namespace: Some(namespace.to_owned()),
         labels: match prune {
@@ -203,12 +203,12 @@ async fn find_tasks_to_prune_in_namespace(
         let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
         task.state() != v1::TaskState::Terminated && !is_unique(task) && name.is_some_and(|name| !kept.contains(name))
     };
-    Ok(tasks.into_iter().filter(is_surplus).map(to_task_handle).collect())
+    Ok(tasks.into_iter().filter(is_surplus).map(|task| v1::TaskReply::from(&task)).collect())
 }
 
 /// Whether a task has the policy `if_exists`, which no file can create.
 pub(super) fn is_unique(task: &v1::Task) -> bool {
-    sched_document::view::decode_task_spec(task).is_some_and(|spec| spec.is_unique())
+    sched_proto::show::decode_task_spec(task).is_some_and(|spec| spec.is_unique())
 }
 
 /// Reads the file, or standard input for `-`.
@@ -283,7 +283,7 @@ fn progress_bar(tasks: usize) -> ProgressBar {
 async fn apply_task_if_name_may_be_taken(
     cluster: &CommandContext,
     submission: &Submission,
-    reply: Result<v1::SubmitReply, ClientError>,
+    reply: Result<v1::TaskReply, ClientError>,
 ) -> Result<AppliedTaskView, ClientError> {
     let may_exist = [Some(v1::FailureKind::NameTaken), Some(v1::FailureKind::Invalid)];
     match reply {
@@ -339,20 +339,13 @@ pub(super) fn dry_run_result(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedT
     applied
 }
 
-fn created_result(accepted: v1::SubmitReply, submission: &Submission) -> AppliedTaskView {
+fn created_result(accepted: v1::TaskReply, submission: &Submission) -> AppliedTaskView {
     let runs_once = matches!(submission.spec.schedule, Schedule::After { each: false, .. });
-    let handle = ChangedTaskView {
-        time_zone: submission.spec.time_zone().unwrap_or_default().to_owned(),
-        ..ChangedTaskView::from(accepted)
-    };
+    let handle = v1::TaskReply { zone: submission.spec.time_zone().unwrap_or_default().to_owned(), ..accepted };
     AppliedTaskView {
         note: runs_once.then(|| "runs once; with after_each, after every run".to_owned()),
         ..AppliedTaskView::new(handle, "created")
     }
-}
-
-fn to_task_handle(task: v1::Task) -> ChangedTaskView {
-    ChangedTaskView::from(TaskView::new(task))
 }
 
 /// Prints refusals as they arrive, up to a limit.

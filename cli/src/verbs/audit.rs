@@ -10,7 +10,7 @@ use crate::view::access as view;
 use futures::future::try_join;
 use sched_client::{Client, ClientError, v1};
 use sched_document::request::InstantOrAge;
-use sched_document::view::AuditLineView;
+use sched_proto::show::Instant;
 
 /// How long a node waits for a new line. Then it is asked again.
 const WAIT_MS: u32 = 30_000;
@@ -82,11 +82,10 @@ pub(super) async fn audit(cluster: &CommandContext, args: &Audit) -> Result<(), 
         return Ok(());
     }
     if let Some(next) = lines.get(limit) {
-        let next = AuditLineView::from(next.clone()).at;
+        let next = Instant::from(next.at_unix_ms);
         output::print_message(&format!("more: --since {next}"));
         lines.truncate(limit);
     }
-    let lines: Vec<_> = lines.into_iter().map(AuditLineView::from).collect();
     cluster.print(&lines, |lines| view::format_audit_table(lines))
 }
 
@@ -100,7 +99,7 @@ async fn follow(cluster: &CommandContext, mut part: Reader) -> Result<(), CliErr
 
 /// Prints lines one by one, so that a program can read them as they come: JSON without line breaks, or items of one list in YAML.
 fn print_lines(cluster: &CommandContext, lines: Vec<v1::AuditLine>) -> Result<(), CliError> {
-    for line in lines.into_iter().map(AuditLineView::from) {
+    for line in lines {
         match cluster.global.output {
             Format::Json => {
                 let json = serde_json::to_string(&line).map_err(std::io::Error::other)?;

@@ -12,7 +12,6 @@ use sched_client::zones::SystemZones;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::Interval;
 use sched_core::validate;
-use sched_document::view::{CalendarSummary, CalendarView, ChangedCalendarView};
 use sched_document::{parse_day_range, parse_instant, parse_interval};
 use sched_import::calendar::{self, EventEffect, SkippedEntry};
 
@@ -150,8 +149,7 @@ async fn save_calendar(cluster: &CommandContext, name: &str, spec: &CalendarSpec
     validate::validate_name("name", name).map_err(CliError::usage)?;
     validate::validate_calendar(spec).map_err(CliError::usage)?;
     let namespace = cluster.global.namespace();
-    let reply = cluster.client.set_calendar(namespace, name, spec, None).await?;
-    let handle = ChangedCalendarView::new(name, reply);
+    let handle = cluster.client.set_calendar(namespace, name, spec, None).await?;
     for warning in &handle.warnings {
         output::print_message(&format!("schedcli: warning: {warning}"));
     }
@@ -159,15 +157,13 @@ async fn save_calendar(cluster: &CommandContext, name: &str, spec: &CalendarSpec
 }
 
 async fn get(cluster: &CommandContext, args: &CalendarName) -> Result<(), CliError> {
-    let reply = cluster.client.calendar(cluster.global.namespace(), &args.name).await?;
-    let calendar = CalendarView::new(&args.name, reply);
+    let calendar = cluster.client.calendar(cluster.global.namespace(), &args.name).await?;
     cluster.print(&calendar, view::format_calendar_details)
 }
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let namespace = cluster.global.namespace().to_owned();
     let calendars = cluster.client.call(v1::ListCalendarsRequest { namespace }).await?.calendars;
-    let calendars: Vec<_> = calendars.into_iter().map(CalendarSummary::from).collect();
     cluster.print(&calendars, |calendars| view::format_calendar_table(calendars))
 }
 

@@ -5,13 +5,11 @@ use crate::args::{ClearSpool, Paging, Shutdown};
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
 use sched_client::v1;
-use sched_document::view::{
-    ClearedSpoolView, ClockView, ClusterCheckView, NodeView, SchedulerState, SpoolView, StatusView, format_instant,
-};
+use sched_document::view::SchedulerState;
+use sched_proto::show::Instant;
 
 pub(super) async fn status(cluster: &CommandContext) -> Result<(), CliError> {
-    let reply = cluster.client.status().await?;
-    let status = StatusView::new(reply);
+    let status = cluster.client.status().await?;
     cluster.print(&status, view::format_cluster_status)?;
     warn_if_unconfirmed(status.confirmed);
     match status.confirmed {
@@ -22,8 +20,7 @@ pub(super) async fn status(cluster: &CommandContext) -> Result<(), CliError> {
 
 pub(super) async fn nodes(cluster: &CommandContext) -> Result<(), CliError> {
     let reply = cluster.client.call(v1::NodesRequest {}).await?;
-    let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    cluster.print(&nodes, |nodes| view::format_node_table(nodes))?;
+    cluster.print(&reply.nodes, |nodes| view::format_node_table(nodes))?;
     warn_if_unconfirmed(reply.confirmed);
     Ok(())
 }
@@ -36,7 +33,6 @@ fn warn_if_unconfirmed(confirmed: bool) {
 
 pub(super) async fn show_spool(cluster: &CommandContext, paging: &Paging) -> Result<(), CliError> {
     let ops = fetch_list(cluster, v1::ShowSpoolRequest::default(), paging, |_| true).await?;
-    let ops: Vec<_> = ops.into_iter().map(SpoolView::new).collect();
     cluster.print(&ops, |ops| view::format_spool_table(ops))
 }
 
@@ -45,7 +41,7 @@ pub(super) async fn clear_spool(cluster: &CommandContext, args: &ClearSpool) -> 
         output::print_message("schedcli: nothing was removed");
         return Err(CliError::AlreadyReported(REFUSED));
     }
-    let cleared = ClearedSpoolView { removed: cluster.client.call(v1::ClearSpoolRequest::default()).await?.removed };
+    let cleared = cluster.client.call(v1::ClearSpoolRequest::default()).await?;
     cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))
 }
 
@@ -70,12 +66,12 @@ fn print_scheduler_state(cluster: &CommandContext, state: &'static str) -> Resul
 }
 
 pub(super) async fn reset_clock(cluster: &CommandContext) -> Result<(), CliError> {
-    let now = format_instant(cluster.client.call(v1::ResetClockRequest::default()).await?.now_unix_ms);
-    cluster.print(&ClockView { now }, |reset| format!("{}\n", reset.now))
+    let reset = cluster.client.call(v1::ResetClockRequest::default()).await?;
+    cluster.print(&reset, |reset| format!("{}\n", Instant::from(reset.now_unix_ms)))
 }
 
 pub(super) async fn check_cluster(cluster: &CommandContext) -> Result<(), CliError> {
-    let check = ClusterCheckView::new(cluster.client.call(v1::CheckRequest::default()).await?);
+    let check = cluster.client.call(v1::CheckRequest::default()).await?;
     cluster.print(&check, view::format_check_result)?;
-    if check.ok { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
+    if check.is_ok() { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
 }

@@ -5,7 +5,6 @@ use crate::args::ConfigVerb;
 use crate::error::CliError;
 use crate::view;
 use sched_client::v1;
-use sched_document::view::SettingView;
 
 pub(super) async fn run_config_command(cluster: &CommandContext, verb: &ConfigVerb) -> Result<(), CliError> {
     let client = &cluster.client;
@@ -14,8 +13,7 @@ pub(super) async fn run_config_command(cluster: &CommandContext, verb: &ConfigVe
         ConfigVerb::Set { settings } => client.set_config(settings, &[]).await?,
         ConfigVerb::Unset { keys } => client.set_config(&[], keys).await?,
     };
-    let settings: Vec<_> = settings.into_iter().map(SettingView::from).collect();
-    let is_named = |setting: &&SettingView| match verb {
+    let is_named = |setting: &&v1::Setting| match verb {
         ConfigVerb::List => true,
         ConfigVerb::Set { settings } => settings.iter().any(|(key, _)| *key == setting.key),
         ConfigVerb::Unset { keys } => keys.contains(&setting.key),

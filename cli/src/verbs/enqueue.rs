@@ -5,14 +5,14 @@ use crate::args::Enqueue;
 use crate::error::CliError;
 use crate::flags::{expand_file_references, replace_fields_with_flags, usage_error};
 use crate::output;
-use crate::view::or_dash;
 use crate::view::time::{format_duration, format_in_zone, localize_instants, now};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
-use sched_document::view::{AppliedTaskView, ChangedTaskView, Instant, State};
+use sched_document::view::AppliedTaskView;
 use sched_document::{Document, name};
+use sched_proto::show::{Instant, State, next_run_time};
 
 pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(), CliError> {
     match &args.file {
@@ -29,7 +29,7 @@ async fn enqueue_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<
     let spec = submission.spec.clone();
     let submitted = cluster.client.submit(submission).await;
     let handle = match submitted {
-        Ok(reply) => ChangedTaskView::from(reply),
+        Ok(reply) => reply,
         Err(error) => return Err(add_name_taken_advice(cluster, error).await),
     };
     let id = handle.id;
@@ -62,8 +62,8 @@ async fn dry_run(cluster: &CommandContext, submission: &Submission) -> Result<()
 }
 
 /// Prints when a task is due, so that a wrong date or zone is seen at once.
-fn report_due_time(spec: &TaskSpec, document: &Document, handle: &ChangedTaskView) {
-    match handle.next_run {
+fn report_due_time(spec: &TaskSpec, document: &Document, handle: &v1::TaskReply) {
+    match next_run_time(handle.next_run) {
         Some(Instant(due)) => {
             let wait = due.millis_since(now());
             let zone = spec.time_zone().unwrap_or_default();
@@ -75,7 +75,7 @@ fn report_due_time(spec: &TaskSpec, document: &Document, handle: &ChangedTaskVie
                 u64::try_from(wait).map_or_else(|_| "now".to_owned(), |ms| format!("in {}", format_duration(ms)));
             output::print_message(&format!("task {} is due {clock}{local}, {wait}", handle.id));
         }
-        None => output::print_hint(&format!("task {} is {}", handle.id, or_dash(handle.state))),
+        None => output::print_hint(&format!("task {} is {}", handle.id, State(handle.state()))),
     }
     if document.has(name::ACTION_COMMAND) && !document.has(name::ACTION_DIR) && !document.has(name::ACTION_IMAGE) {
         output::print_hint("it runs in the work folder of its worker; --dir PATH names another");

@@ -11,9 +11,9 @@ use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::task::{ScheduleKind, TaskSpec, TaskState};
 use sched_core::{Rejection, TaskId};
-use sched_document::view::decode_task_spec;
 use sched_document::{Document, name};
 use sched_proto::convert::to_wire;
+use sched_proto::show::decode_task_spec;
 use std::collections::BTreeSet;
 
 /// States of tasks that have not ended.

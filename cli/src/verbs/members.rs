@@ -5,7 +5,6 @@ use crate::args::{ClusterVerb, ReplaceNodeArgs};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::{Client, ClientError, v1};
-use sched_document::view::NodeView;
 use sched_proto::convert::failure;
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{FailureKind, HandOver, Node, NodeRole, NodesReply, ReplaceMember};
@@ -48,8 +47,7 @@ pub(super) async fn run_cluster_command(
         ClusterVerb::Backup(args) => return backup::back_up(cluster, args).await,
         ClusterVerb::Upgrade => return upgrade(cluster, patience).await,
     };
-    let nodes: Vec<_> = reply.nodes.into_iter().map(NodeView::new).collect();
-    cluster.print(&nodes, |nodes| view::format_node_table(nodes))
+    cluster.print(&reply.nodes, |nodes| view::format_node_table(nodes))
 }
 
 async fn upgrade(cluster: &CommandContext, patience: Duration) -> Result<(), CliError> {

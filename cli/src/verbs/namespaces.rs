@@ -10,7 +10,6 @@ use sched_client::{ClientError, v1};
 use sched_core::access::NamespaceRules;
 use sched_core::egress::EgressRule;
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_document::view::NamespaceView;
 use sched_proto::convert::access::{explicit_allow_list, rules_from_wire, rules_to_wire};
 
 /// How often the rules are read again because they changed in between.
@@ -34,7 +33,6 @@ pub(super) async fn run_namespace_command(cluster: &CommandContext, verb: &Names
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let namespaces = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
-    let namespaces: Vec<_> = namespaces.into_iter().map(NamespaceView::from).collect();
     cluster.print(&namespaces, |namespaces| view::format_namespace_table(namespaces))
 }
 
@@ -61,8 +59,7 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
             generation => {
                 let generation = generation?;
                 warn_of_shared_users(&args.name, &rules, &known);
-                let now =
-                    NamespaceView::from(v1::Namespace { name: args.name.clone(), rules: Some(rules), generation });
+                let now = v1::Namespace { name: args.name.clone(), rules: Some(rules), generation };
                 return cluster.print(&now, |now| view::format_namespace_table(std::slice::from_ref(now)));
             }
         }

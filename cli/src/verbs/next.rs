@@ -9,9 +9,9 @@ use crate::view::time::{format_in_zone, format_occurrence, localize_instants};
 use sched_client::zones::SystemZones;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
 use sched_core::validate;
-use sched_document::view::Instant;
 use sched_document::{ScheduleExplanation, name, next_occurrences};
 use sched_proto::convert::from_wire;
+use sched_proto::show::Instant;
 use std::path::Path;
 use std::sync::Arc;
 

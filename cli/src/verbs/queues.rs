@@ -8,7 +8,7 @@ use crate::table::Table;
 use crate::view::or_dash;
 use crate::view::time::{format_duration, now};
 use sched_client::v1;
-use sched_document::view::{Instant, QueueView, SettledQueueView};
+use sched_proto::show::Instant;
 
 pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArgs) -> Result<(), CliError> {
     let (queue, retry, done) = match args.what {
@@ -18,21 +18,20 @@ pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArg
     };
     let request =
         v1::SettleQueueRequest { request: None, namespace: cluster.global.namespace().to_owned(), queue, retry };
-    let jobs = cluster.client.call(request).await?.jobs;
-    if jobs == 0 {
+    let reply = cluster.client.call(request).await?;
+    if reply.jobs == 0 {
         output::print_hint("`schedcli queues` lists the queues and their failed jobs");
     }
-    cluster.print(&SettledQueueView { jobs }, |_| format!("{jobs} {done}\n"))
+    cluster.print(&reply, |reply| format!("{} {done}\n", reply.jobs))
 }
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let request = v1::ListQueuesRequest { namespace: cluster.global.namespace.clone(), ..Default::default() };
     let queues = cluster.client.list_all(request).await?;
-    let queues: Vec<_> = queues.into_iter().map(QueueView::from).collect();
     cluster.print(&queues, |queues| format_queues(queues))
 }
 
-fn format_queues(queues: &[QueueView]) -> String {
+fn format_queues(queues: &[v1::Queue]) -> String {
     let mut table =
         Table::new(&["QUEUE", "NAMESPACE", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "WORKERS"]);
     let age = |Instant(due)| format_duration(u64::try_from(now().millis_since(due)).unwrap_or(0));
@@ -44,7 +43,7 @@ fn format_queues(queues: &[QueueView]) -> String {
             queue.waiting.to_string(),
             queue.running.to_string(),
             queue.failed.to_string(),
-            or_dash(queue.oldest.map(age)),
+            or_dash(queue.oldest_unix_ms.map(Instant::from).map(age)),
             queue.workers.to_string(),
         ]);
     }

@@ -11,6 +11,7 @@ use sched_core::task::TaskSpec;
 use sched_document::view::{FieldDifference, RevisionView, decode_revision_spec};
 use sched_document::{Document, yaml};
 use sched_proto::convert::to_wire;
+use sched_proto::show::Instant;
 
 pub(super) async fn show_revisions(cluster: &CommandContext, args: &RevisionsArgs) -> Result<(), CliError> {
     let revisions = fetch_revisions(cluster, &cluster.task_ref(&args.task)).await?;
@@ -46,9 +47,9 @@ pub(super) fn find_revision(revisions: &[v1::Revision], number: u64) -> Result<T
 
 fn format_revision_table(list: &[RevisionView]) -> String {
     let mut table = Table::new(&["REVISION", "AT", "BY", "CHANGED"]);
-    for one in list {
+    for RevisionView { revision: one, .. } in list {
         let (by, changed) = (or_dash(Some(&one.by)), or_dash(Some(one.changed.join(", "))));
-        table.add_row([one.revision.to_string(), one.at.to_string(), by, changed]);
+        table.add_row([one.number.to_string(), Instant::from(one.at_unix_ms).to_string(), by, changed]);
     }
     table.render()
 }

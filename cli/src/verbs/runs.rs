@@ -12,11 +12,9 @@ use crate::view::{self, time::localize_instants};
 use futures::StreamExt as _;
 use sched_client::{ClientError, LogsQuery, WaitOutcome, v1};
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_document::view::{
-    BackfillView, BackfilledRunView, ChangedRunView, DeletedHistoryView, RunView, State, TaskView, decode_task_spec,
-    format_run_id,
-};
 use sched_proto::convert::to_wire;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::show::{Instant, State, decode_task_spec, format_run_id};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -28,8 +26,7 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
     let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
     let run = reply.run;
     let warnings = reply.warnings.clone();
-    let handle = ChangedRunView::from(reply);
-    print_run_handles(cluster, std::slice::from_ref(&handle), true)?;
+    print_run_handles(cluster, &[reply], true)?;
     if cluster.global.output.is_human_readable()
         && let Ok(reply) = cluster.client.task(&task).await
         && let Some(spec) = reply.task.as_ref().and_then(decode_task_spec)
@@ -55,7 +52,6 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
 
 pub(super) async fn retry(cluster: &CommandContext, args: &RunIdsArgs) -> Result<(), CliError> {
     let client = &cluster.client;
-    let failed = [v1::RunState::Failed, v1::RunState::Terminated];
     let mut args = RunIdsArgs { runs: args.runs.clone() };
     for word in &mut args.runs {
         if let TaskOrRun::Task(task) = cluster.resolve_task_or_run(word).await? {
@@ -66,21 +62,18 @@ pub(super) async fn retry(cluster: &CommandContext, args: &RunIdsArgs) -> Result
             }
         }
     }
-    change_each_run(cluster, &args, &failed, |run| async move { client.retry(run).await }).await
+    change_runs(cluster, &args, v1::RunChange::Retry, None).await
 }
 
 pub(super) async fn resolve_lost_runs(cluster: &CommandContext, args: &ResolveLostRunArgs) -> Result<(), CliError> {
-    let resolve = |run| cluster.client.call(args.request.to_message(to_wire::run_id(run)));
-    change_each_run(cluster, &args.runs, &[v1::RunState::Lost], resolve).await
+    change_runs(cluster, &args.runs, v1::RunChange::Resolve, Some(args.request.resolution())).await
 }
 
 pub(super) async fn cancel(cluster: &CommandContext, args: &Cancel) -> Result<(), CliError> {
     if args.all {
         return cancel_all(cluster, &args.runs.runs, args.backfills).await;
     }
-    let client = &cluster.client;
-    let alive = [v1::RunState::Running, v1::RunState::Assigned, v1::RunState::Pending, v1::RunState::Lost];
-    change_each_run(cluster, &args.runs, &alive, |run| async move { client.cancel(run).await }).await
+    change_runs(cluster, &args.runs, v1::RunChange::Cancel, None).await
 }
 
 async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool) -> Result<(), CliError> {
@@ -93,7 +86,7 @@ async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool)
     };
     let (replies, outcome) = call_for_each(cluster.task_refs(tasks), cancel).await;
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
-    let handles: Vec<ChangedRunView> = runs.map(ChangedRunView::from).collect();
+    let handles: Vec<v1::RunReply> = runs.map(v1::RunReply::from).collect();
     match handles.is_empty() && outcome.is_ok() {
         true => cluster.print(&handles, |_| String::new())?,
         false => print_run_handles(cluster, &handles, false)?,
@@ -117,7 +110,7 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
     let (mut runs, mut outcome) = (Vec::new(), Ok(()));
     for (task, request) in requests {
         let done = match cluster.client.call(request).await {
-            Ok(reply) => BackfillView::new(reply, is_dry_run),
+            Ok(reply) => reply,
             Err(error) if !has_several => return Err(error.into()),
             // Later tasks may need this one.
             Err(error) => {
@@ -133,9 +126,9 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
         }
         runs.extend(done.runs);
     }
-    let line = |one: &BackfilledRunView| match &one.run {
+    let line = |one: &v1::BackfilledRun| match one.run.map(format_run_id) {
         Some(run) => format!("{run}\n"),
-        None => format!("task {} would run for {}\n", one.task, one.scheduled_at),
+        None => format!("task {} would run for {}\n", one.task, Instant::from(one.scheduled_at_unix_ms)),
     };
     cluster.print(&runs, |runs| runs.iter().map(line).collect())?;
     outcome
@@ -165,31 +158,42 @@ async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) ->
     })
 }
 
-/// Does the same to each run; a task stands for its newest run in one of these states.
-async fn change_each_run<F>(
+/// Changes runs; a task stands for its newest run that the change applies to. The first rejected run decides the exit code.
+async fn change_runs(
     cluster: &CommandContext,
     args: &RunIdsArgs,
-    states: &[v1::RunState],
-    done: impl Fn(RunId) -> F,
-) -> Result<(), CliError>
-where
-    F: Future<Output = Result<v1::RunReply, ClientError>>,
-{
+    change: v1::RunChange,
+    resolution: Option<i32>,
+) -> Result<(), CliError> {
     // All are read before the first is changed: a typing error changes nothing.
     let mut runs = Vec::with_capacity(args.runs.len());
     for word in &args.runs {
-        runs.push(cluster.resolve_run(word, states).await?);
+        runs.push(to_wire::run_id(cluster.resolve_run(word, change.usual_states()).await?));
     }
-    let words: Vec<String> = runs.iter().map(RunId::to_string).collect();
-    let (replies, outcome) = call_for_each(words.iter().map(String::as_str).zip(runs.iter().copied()), done).await;
-    let handles: Vec<ChangedRunView> = replies.into_iter().map(ChangedRunView::from).collect();
-    print_run_handles(cluster, &handles, false)?;
+    let (mut changed, mut outcome) = (Vec::new(), Ok(()));
+    for page in runs.chunks(PAGE_ITEMS_MAX as usize) {
+        let request = v1::ChangeRunsRequest {
+            change: change.into(),
+            resolution: resolution.unwrap_or_default(),
+            runs: page.to_vec(),
+            ..Default::default()
+        };
+        let reply = cluster.client.call(request).await?;
+        changed.extend(reply.changed.into_iter().map(v1::RunReply::from));
+        for v1::RejectedRun { run, failure } in reply.rejected {
+            let error = ClientError::Refused(failure.unwrap_or_default());
+            let error = CliError::About(format_run_id(run.unwrap_or_default()), Box::new(error));
+            outcome = outcome.and(Err(if runs.len() == 1 { error } else { super::report_error(&error) }));
+        }
+    }
+    print_run_handles(cluster, &changed, false)?;
     outcome
 }
 
-fn print_run_handles(cluster: &CommandContext, handles: &[ChangedRunView], is_single: bool) -> Result<(), CliError> {
-    let table = |handles: &[ChangedRunView]| {
-        let line = |handle: &ChangedRunView| format!("{}\n", handle.run.as_deref().unwrap_or("in the spool"));
+fn print_run_handles(cluster: &CommandContext, handles: &[v1::RunReply], is_single: bool) -> Result<(), CliError> {
+    let table = |handles: &[v1::RunReply]| {
+        let line =
+            |handle: &v1::RunReply| format!("{}\n", handle.run.map(format_run_id).as_deref().unwrap_or("in the spool"));
         handles.iter().map(line).collect::<String>()
     };
     match (handles, is_single) {
@@ -203,7 +207,6 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<()
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
     let request = args.request.to_message(&scope).map_err(request_field_usage_error)?;
     let runs = fetch_list(cluster, request, &args.page, |_| true).await?;
-    let runs: Vec<_> = runs.into_iter().map(RunView::new).collect();
     cluster.print(&runs, |runs| match cluster.global.output {
         Format::Wide => view::format_wide_run_table(runs),
         _ => view::format_run_table(runs, args.request.task.is_some()),
@@ -291,16 +294,14 @@ pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<()
         TaskOrRun::Run(run) => {
             let waited = cluster.client.wait_run(run, timeout).await?;
             if let Some(run) = &waited.run {
-                let view = RunView::new(run.clone());
-                cluster.print(&view, |view| format!("{}\n", view.state))?;
+                cluster.print(run, |run| format!("{}\n", State(run.state())))?;
             }
             check_run_outcome(&waited)
         }
         TaskOrRun::Task(task) => {
             let waited = cluster.client.wait_task(&task, timeout).await?;
             if let Some(task) = &waited.task {
-                let view = TaskView::new(task.clone());
-                cluster.print(&view, |view| format!("{}\n", view.state))?;
+                cluster.print(task, |task| format!("{}\n", State(task.state())))?;
             }
             check_task_outcome(&waited)
         }
@@ -393,8 +394,7 @@ pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistor
             return Err(CliError::AlreadyReported(REFUSED));
         }
     }
-    let reply = cluster.client.call(request).await?;
-    let deleted = DeletedHistoryView { runs: reply.runs, ledger_lines: reply.ledger_lines };
+    let deleted = cluster.client.call(request).await?;
     cluster
         .print(&deleted, |deleted| format!("{} runs and {} ledger lines deleted\n", deleted.runs, deleted.ledger_lines))
 }

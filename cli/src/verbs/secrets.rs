@@ -7,7 +7,7 @@ use crate::view::access as view;
 use crate::{input, output};
 use sched_client::v1;
 use sched_core::limits::SECRET_BYTES_MAX;
-use sched_document::view::{ChangedSecretView, SecretView};
+use sched_document::view::ChangedSecretView;
 
 pub(super) async fn run_secret_command(cluster: &CommandContext, verb: &SecretVerb) -> Result<(), CliError> {
     match verb {
@@ -46,6 +46,5 @@ async fn set(cluster: &CommandContext, args: &SetSecret) -> Result<(), CliError>
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let namespace = cluster.global.namespace.clone().unwrap_or_default();
     let secrets = cluster.client.call(v1::ListSecretsRequest { namespace }).await?.secrets;
-    let secrets: Vec<_> = secrets.into_iter().map(SecretView::from).collect();
     cluster.print(&secrets, |secrets| view::format_secret_table(secrets))
 }

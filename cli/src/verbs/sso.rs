@@ -8,7 +8,6 @@ use crate::view::access::format_provider;
 use crate::{input, output};
 use sched_client::v1;
 use sched_core::limits::TEXT_BYTES_MAX;
-use sched_document::view::ProviderView;
 use std::collections::BTreeMap;
 use std::path::Path;
 
@@ -19,7 +18,6 @@ pub(super) async fn run_sso_command(cluster: &CommandContext, verb: &SsoVerb) ->
         SsoVerb::Disallow(people) => disallow(cluster, people).await,
         SsoVerb::List => {
             let providers = cluster.client.call(v1::ListProvidersRequest {}).await?.providers;
-            let providers: Vec<_> = providers.into_iter().map(ProviderView::from).collect();
             cluster.print(&providers, |all| all.iter().map(format_provider).collect::<Vec<_>>().join("\n"))
         }
         SsoVerb::Delete { name } => {
@@ -101,5 +99,5 @@ async fn store(cluster: &CommandContext, provider: v1::Provider, client_secret: 
         provider: Some(provider),
         client_secret,
     };
-    cluster.print(&ProviderView::from(cluster.client.call(request).await?), format_provider)
+    cluster.print(&cluster.client.call(request).await?, format_provider)
 }

@@ -25,7 +25,7 @@ use sched_core::session::serves_queue;
 use sched_core::task::TaskSpec;
 use sched_core::{TaskId, Timestamp};
 use sched_document::Document;
-use sched_document::view::{AppliedTaskView, ChangedTaskView, TaskView};
+use sched_document::view::AppliedTaskView;
 use sched_import::{CrontabPlace, IMPORT_LABEL, Job, Origin};
 use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
@@ -649,7 +649,7 @@ async fn find_task(cluster: &CommandContext, task: &TaskRef) -> Result<Option<v1
 }
 
 fn to_result(task: v1::Task, result: &str) -> AppliedTaskView {
-    AppliedTaskView::new(ChangedTaskView::from(TaskView::new(task)), result)
+    AppliedTaskView::new(v1::TaskReply::from(&task), result)
 }
 
 fn refuse(why: &str) -> CliError {

@@ -14,64 +14,30 @@ use sched_client::v1::explain_request::Subject;
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
 use sched_core::task::TaskState;
-use sched_document::view::{
-    ChangedTaskView, RunDetails, RunView, State, TaskDetails, TaskView, decode_task_spec, list_occurrences_newest_first,
-};
+use sched_document::view::{TaskDetails, list_occurrences_newest_first};
 use sched_proto::convert::to_wire;
+use sched_proto::show::{State, decode_task_spec};
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
 const LEDGER_READS_MAX: u32 = 10;
 
-fn print_replies(cluster: &CommandContext, replies: Vec<v1::TaskReply>) -> Result<(), CliError> {
-    let handles: Vec<ChangedTaskView> = replies.into_iter().map(ChangedTaskView::from).collect();
-    print_task_handles(cluster, &handles)
-}
-
-fn print_task_handles(cluster: &CommandContext, handles: &[ChangedTaskView]) -> Result<(), CliError> {
+fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply]) -> Result<(), CliError> {
     if handles.is_empty() {
         return Ok(());
     }
     cluster.print(&handles, |handles| view::format_task_handles(handles))
 }
 
-/// Adds details that the answer to a change lacks: the zone of the task's times, whether it is paused, and which calendar closes its next
-/// run.
-pub(super) async fn fetch_detailed_handle(cluster: &CommandContext, reply: v1::TaskReply) -> ChangedTaskView {
-    let changed = ChangedTaskView::from(reply);
-    match cluster.client.task(&TaskRef::Id(TaskId(changed.id))).await {
-        Ok(v1::GetTaskReply { task: Some(task), .. }) => ChangedTaskView {
-            id: changed.id,
-            name: changed.name,
-            state: changed.state,
-            next_run: changed.next_run,
-            warnings: changed.warnings,
-            ..ChangedTaskView::from(TaskView::new(task))
-        },
-        _ => changed,
-    }
-}
-
-/// The same for several tasks, of which it is known whether they are paused.
-async fn fetch_detailed_handles(
-    cluster: &CommandContext,
-    replies: Vec<v1::TaskReply>,
-    paused: bool,
-) -> Vec<ChangedTaskView> {
-    let mut handles = Vec::with_capacity(replies.len());
-    for reply in replies {
-        handles.push(ChangedTaskView { paused, ..fetch_detailed_handle(cluster, reply).await });
-    }
-    handles
-}
-
 pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<(), CliError> {
     let (scope, tasks) = (cluster.request_scope(None)?, args.tasks.iter());
-    let requests = tasks.map(|task| (task.as_str(), args.request.to_message(task, &scope)));
+    let requests = tasks.map(|task| {
+        (task.as_str(), v1::DequeueRequest { request: None, task: scope.parse_task_ref(task), kill: args.kill })
+    });
     let (replies, outcome) = call_for_each(requests, |request| cluster.client.call(request)).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
     replies.iter().for_each(warn_about_orphans);
-    print_replies(cluster, replies)?;
-    if !args.request.kill {
+    print_task_handles(cluster, &replies)?;
+    if !args.kill {
         warn_about_live_runs(cluster, &ids).await;
     }
     outcome
@@ -117,7 +83,7 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
         let task = cluster.client.task(&cluster.task_ref(&args.task)).await?.task;
         to = in_zone(task.as_ref().and_then(decode_task_spec).as_ref().and_then(|spec| spec.time_zone()))?;
     }
-    let handle = fetch_detailed_handle(cluster, cluster.client.call(to).await?).await;
+    let handle = cluster.client.call(to).await?;
     cluster.print(&handle, |handle| view::format_task_handles(std::slice::from_ref(handle)))
 }
 
@@ -143,7 +109,7 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
         requests.push((task.as_str(), args.request.to_message(task, &scope).map_err(request_field_usage_error)?));
     }
     let (replies, outcome) = call_for_each(requests.into_iter(), |request| cluster.client.call(request)).await;
-    print_task_handles(cluster, &fetch_detailed_handles(cluster, replies, true).await)?;
+    print_task_handles(cluster, &replies)?;
     outcome
 }
 
@@ -152,7 +118,7 @@ pub(super) async fn resume(cluster: &CommandContext, args: &TaskSelection) -> Re
     let tasks = select_tasks(cluster, args, true).await?;
     let one = |task| async move { client.resume(&task).await };
     let (replies, outcome) = call_for_each(cluster.task_refs(&tasks), one).await;
-    print_task_handles(cluster, &fetch_detailed_handles(cluster, replies, false).await)?;
+    print_task_handles(cluster, &replies)?;
     outcome
 }
 
@@ -163,14 +129,13 @@ pub(super) async fn get(cluster: &CommandContext, args: &TaskOrRunArg) -> Result
             cluster.print(&details, view::task_details)
         }
         TaskOrRun::Run(run) => {
-            let details = RunDetails::new(cluster.client.run(run).await?);
-            let children = match details.run.children {
+            let details = cluster.client.run(run).await?;
+            let children = match details.run.as_ref().and_then(|run| run.children) {
                 Some(_) if cluster.global.output.is_human_readable() => {
                     super::runs::list_children(cluster, run, "").await?
                 }
                 _ => Vec::new(),
             };
-            let children: Vec<RunView> = children.into_iter().map(RunView::new).collect();
             cluster.print(&details, |details| view::run_details(details, &children))
         }
     }
@@ -219,7 +184,6 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     let is_wanted =
         |task: &v1::Task| args.state.is_empty() || args.state.iter().any(|word| matches_state_filter(task, *word));
     let tasks = fetch_list(cluster, request, &args.page, is_wanted).await?;
-    let tasks: Vec<_> = tasks.into_iter().map(TaskView::new).collect();
     cluster.print(&tasks, |tasks| view::format_task_table(tasks, cluster.global.output == Format::Wide))
 }
 
@@ -242,7 +206,7 @@ pub(super) async fn explain(cluster: &CommandContext, args: &TaskOrRunArg) -> Re
     let zone = match &named {
         _ if format != Format::Table => None,
         TaskOrRun::Task(task) => Some(task_time_zone(&client.task(task).await?)),
-        TaskOrRun::Run(run) => client.run(*run).await?.run.map(|run| RunView::new(run).time_zone),
+        TaskOrRun::Run(run) => client.run(*run).await?.run.map(|run| run.zone),
     };
     output::print_data(format, &lines, |lines| {
         let line = |line: &String| match &zone {

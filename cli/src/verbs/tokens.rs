@@ -7,7 +7,7 @@ use crate::{output, view};
 use clap::ValueEnum as _;
 use sched_client::v1;
 use sched_core::limits::DURATION_MS_MAX;
-use sched_document::view::{NewToken, TokenView};
+use sched_document::view::NewToken;
 use sched_trust::is_loopback;
 use std::num::NonZeroU32;
 
@@ -181,7 +181,6 @@ pub(super) fn shell_quote(word: &str) -> String {
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
-    let tokens: Vec<_> = tokens.into_iter().map(TokenView::from).collect();
     cluster.print(&tokens, |tokens| view::access::format_token_table(tokens))
 }
 

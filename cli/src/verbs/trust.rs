@@ -6,11 +6,10 @@ use crate::error::{CliError, REFUSED};
 use crate::output;
 use crate::view::access as view;
 use sched_client::{ClientError, v1};
-use sched_document::view::TrustView;
 use sched_trust::Fingerprint;
 
 pub(super) fn show_cluster_keys(cluster: &CommandContext, reply: v1::TrustReply) -> Result<(), CliError> {
-    cluster.print(&TrustView::from(reply), view::format_cluster_keys)
+    cluster.print(&reply, view::format_cluster_keys)
 }
 
 pub(super) async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateClusterKeyArgs) -> Result<(), CliError> {

@@ -9,8 +9,8 @@ use sched_client::zones::SystemZones;
 use sched_client::{ClientError, v1};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::task::TaskSpec;
-use sched_document::view::decode_task_spec;
 use sched_document::{Context, Document, Task, apply_changes, name, yaml};
+use sched_proto::show::decode_task_spec;
 use std::path::Path;
 use std::process::Command;
 
@@ -95,9 +95,8 @@ async fn read_change_write(
             reply => {
                 let reply = reply?;
                 tasks::warn_about_dependents(&reply, "now get its result under the new name");
-                let handle = tasks::fetch_detailed_handle(cluster, reply).await;
-                warnings::print_from_node(cluster, [&handle]);
-                return cluster.print(&handle, |handle| view::format_task_handles(std::slice::from_ref(handle)));
+                warnings::print_from_node(cluster, [&reply]);
+                return cluster.print(&reply, |handle| view::format_task_handles(std::slice::from_ref(handle)));
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use super::CommandContext;
 use crate::output;
-use sched_document::view::ChangedTaskView;
+use sched_proto::v1;
 use std::collections::BTreeMap;
 
 /// Warnings that are printed. Each task of a large file can have its own.
@@ -11,7 +11,7 @@ const WARNINGS_PRINTED_MAX: usize = 20;
 const NAMES_PER_WARNING_MAX: usize = 3;
 
 /// Prints each warning once, with the names of its tasks, if the output is for people.
-pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIterator<Item = &'a ChangedTaskView>) {
+pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIterator<Item = &'a v1::TaskReply>) {
     if !cluster.global.output.is_human_readable() {
         return;
     }

@@ -5,7 +5,7 @@ use crate::args::{WorkersArgs, WorkersVerb};
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::v1;
-use sched_document::view::{ForgottenWorkerView, WorkerDrainView, WorkerView};
+use sched_document::view::{ForgottenWorkerView, WorkerDrainView};
 use std::time::Duration;
 
 /// Pause between two looks at a worker that is being drained.
@@ -64,6 +64,5 @@ fn print_drain_state(cluster: &CommandContext, worker: &str, drained: bool) -> R
 
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
-    let workers: Vec<_> = workers.into_iter().map(WorkerView::new).collect();
     cluster.print(&workers, |workers| view::format_worker_table(workers))
 }

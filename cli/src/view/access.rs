@@ -2,7 +2,8 @@
 
 use super::{format_key_values, or_dash};
 use crate::table::{Table, escape_line};
-use sched_document::view::{AuditLineView, NamespaceView, ProviderView, SecretView, TokenView, TrustView};
+use sched_proto::show::Instant;
+use sched_proto::v1;
 use serde::Serialize;
 
 /// A cluster that the user has logged in to.
@@ -32,8 +33,8 @@ pub(crate) fn format_context_table(contexts: &[ContextView]) -> String {
 }
 
 /// Writes the names that are allowed.
-fn format_allow_list(names: Option<&Vec<String>>) -> String {
-    match names {
+fn format_allow_list(list: Option<&v1::AllowList>) -> String {
+    match list.map(|list| &list.names) {
         None => "any".to_owned(),
         Some(names) if names.is_empty() => "none".to_owned(),
         Some(names) => names.join(","),
@@ -41,7 +42,7 @@ fn format_allow_list(names: Option<&Vec<String>>) -> String {
 }
 
 /// Lists tokens.
-pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
+pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
     let mut table =
         Table::new(&["ID", "NAME", "ROLE", "NAMESPACES", "EXPIRES", "USES LEFT", "LAST USED", "CREATED BY", "LIMITS"]);
     for token in tokens {
@@ -61,10 +62,10 @@ pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
             token.name.clone(),
             token.role.clone(),
             format_allow_list(token.namespaces.as_ref()),
-            token.expires_at.map_or_else(|| "never".to_owned(), |at| at.to_string()),
+            token.expires_at_unix_ms.map(Instant::from).map_or_else(|| "never".to_owned(), |at| at.to_string()),
             or_dash(token.uses_left),
             // Only the day is known.
-            or_dash(token.last_used_at.map(|at| format!("{:.10}", at.to_string()))),
+            or_dash(token.last_used_unix_ms.map(Instant::from).map(|at| format!("{:.10}", at.to_string()))),
             or_dash(Some(&token.by)),
             or_dash(Some(&limits.join("; "))),
         ]);
@@ -73,7 +74,7 @@ pub(crate) fn format_token_table(tokens: &[TokenView]) -> String {
 }
 
 /// Shows an identity provider and its rules.
-pub(crate) fn format_provider(provider: &ProviderView) -> String {
+pub(crate) fn format_provider(provider: &v1::Provider) -> String {
     let secret = if provider.has_client_secret { "with" } else { "without" };
     let settings = format_key_values(&[
         ("provider", Some(provider.name.clone())),
@@ -100,7 +101,7 @@ pub(crate) fn format_provider(provider: &ProviderView) -> String {
 }
 
 /// Lists rules of namespaces.
-pub(crate) fn format_namespace_table(namespaces: &[NamespaceView]) -> String {
+pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
     let mut table = Table::new(&[
         "NAME",
         "ACTIONS",
@@ -114,23 +115,24 @@ pub(crate) fn format_namespace_table(namespaces: &[NamespaceView]) -> String {
     ]);
     let format_limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
     for namespace in namespaces {
+        let rules = namespace.rules.clone().unwrap_or_default();
         table.add_row([
             namespace.name.clone(),
-            format_allow_list(namespace.actions.as_ref()),
-            format_allow_list(namespace.users.as_ref()),
-            namespace.http.clone().unwrap_or_else(|| "default".to_owned()),
-            format_allow_list(namespace.mail_domains.as_ref()),
-            format_allow_list(namespace.images.as_ref()),
-            format_limit(namespace.tasks_max),
-            format_limit(namespace.running_max),
-            or_dash(Some(&namespace.notify.join(","))),
+            format_allow_list(rules.actions.as_ref()),
+            format_allow_list(rules.users.as_ref()),
+            rules.http.unwrap_or_else(|| "default".to_owned()),
+            format_allow_list(rules.mail_domains.as_ref()),
+            format_allow_list(rules.images.as_ref()),
+            format_limit(rules.tasks_max),
+            format_limit(rules.running_max),
+            or_dash(Some(&rules.notify.join(","))),
         ]);
     }
     table.render()
 }
 
 /// Lists secrets.
-pub(crate) fn format_secret_table(secrets: &[SecretView]) -> String {
+pub(crate) fn format_secret_table(secrets: &[v1::SecretInfo]) -> String {
     let mut table = Table::new(&["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"]);
     for secret in secrets {
         let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
@@ -139,7 +141,7 @@ pub(crate) fn format_secret_table(secrets: &[SecretView]) -> String {
             secret.name.clone(),
             secret.version.to_string(),
             format_allow_list(secret.hosts.as_ref()),
-            secret.changed_at.to_string(),
+            Instant::from(secret.changed_at_unix_ms).to_string(),
             or_dash(Some(&secret.by)),
             state.to_owned(),
         ]);
@@ -148,14 +150,14 @@ pub(crate) fn format_secret_table(secrets: &[SecretView]) -> String {
 }
 
 /// Shows the cluster keys.
-pub(crate) fn format_cluster_keys(trust: &TrustView) -> String {
+pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
     let mut table = Table::new(&["KEY", "FINGERPRINT"]);
     for key in &trust.keys {
         table.add_row([key.epoch.to_string(), key.fingerprint.clone()]);
     }
     let is_done = trust.waiting_for.is_empty() && trust.secrets_left == 0;
     let progress = format_key_values(&[
-        ("nodes without the newest key", Some(trust.waiting_for.join(", "))),
+        ("nodes without the newest key", Some(Vec::from_iter(trust.waiting_for.iter().map(u64::to_string)).join(", "))),
         ("secrets to encrypt again", Some(trust.secrets_left.to_string())),
     ]);
     match is_done {
@@ -165,7 +167,7 @@ pub(crate) fn format_cluster_keys(trust: &TrustView) -> String {
 }
 
 /// Writes the caller and the action of a line.
-fn audit_cells(line: &AuditLineView) -> [String; 5] {
+fn audit_cells(line: &v1::AuditLine) -> [String; 5] {
     let who = match (line.name.as_str(), line.principal.as_str()) {
         ("", "") => "-".to_owned(),
         (name, principal) => format!("{name} ({principal})"),
@@ -175,11 +177,17 @@ fn audit_cells(line: &AuditLineView) -> [String; 5] {
         1 => " REFUSED once".to_owned(),
         times => format!(" REFUSED {times} times"),
     };
-    [line.at.to_string(), who, or_dash(Some(&line.address)), format!("{}{refused}", line.call), line.objects.join(", ")]
+    [
+        Instant::from(line.at_unix_ms).to_string(),
+        who,
+        or_dash(Some(&line.address)),
+        format!("{}{refused}", line.call),
+        line.objects.join(", "),
+    ]
 }
 
 /// Lists lines of the audit log.
-pub(crate) fn format_audit_table(lines: &[AuditLineView]) -> String {
+pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
     let mut table = Table::new(&["AT", "WHO", "FROM", "CALL", "WHAT"]);
     for line in lines {
         table.add_row(audit_cells(line));
@@ -188,7 +196,7 @@ pub(crate) fn format_audit_table(lines: &[AuditLineView]) -> String {
 }
 
 /// Writes lines as they come, when the width of later ones is not known.
-pub(crate) fn audit_lines(lines: &[AuditLineView]) -> String {
+pub(crate) fn audit_lines(lines: &[v1::AuditLine]) -> String {
     let line = |line| escape_line(&audit_cells(line).join("  ")).trim_end().to_owned() + "\n";
     lines.iter().map(line).collect()
 }

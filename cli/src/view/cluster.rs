@@ -3,10 +3,11 @@
 use super::{format_key_values, or_dash};
 use crate::table::Table;
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_document::view::{ClusterCheckView, LatenessView, NodeView, SpoolView, StatusView};
+use sched_proto::show::{Instant, State};
+use sched_proto::v1;
 
 /// Formats the median and the 99th percentile of lateness, as exactly as the buckets allow.
-fn format_lateness(buckets: &[LatenessView]) -> Option<String> {
+fn format_lateness(buckets: &[v1::LatenessBucket]) -> Option<String> {
     let all: u64 = buckets.iter().map(|bucket| bucket.runs).sum();
     let last_bound = buckets.iter().filter_map(|bucket| bucket.late_ms_max).max()?;
     let within = |share: u64| {
@@ -24,37 +25,32 @@ fn format_lateness(buckets: &[LatenessView]) -> Option<String> {
     (all > 0).then(|| format!("half {half}, 99 % {most}, of {all} runs by this leader"))
 }
 
-/// Formats counts, such as `2 ready, 1 running`; `None` if they are hidden from the caller.
-fn format_counts(counts: &[(Option<u64>, &str)]) -> Option<String> {
-    let counts: Option<Vec<String>> =
-        counts.iter().map(|(number, what)| number.map(|number| format!("{number} {what}"))).collect();
-    counts.map(|counts| counts.join(", "))
-}
-
 /// Shows the status of the cluster.
-pub(crate) fn format_cluster_status(status: &StatusView) -> String {
-    let name_of = |id: &str| {
+pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
+    let name_of = |id: u64| {
         let node = status.nodes.iter().find(|node| node.id == id && !node.name.is_empty());
-        node.map_or(id, |node| &node.name).to_owned()
+        node.map_or_else(|| id.to_string(), |node| node.name.clone())
     };
-    let leader = name_of(status.leader.as_deref().unwrap_or("none"));
-    let state = match status.confirmed {
-        true => status.state.clone(),
-        false => format!("{}: no tasks are started", status.state),
+    let leader = status.leader.map_or_else(|| "none".to_owned(), name_of);
+    let state =
+        if status.confirmed { State(status.state()).to_string() } else { "NO QUORUM: no tasks are started".to_owned() };
+    let format_counts = |counts: &[(u64, &str)]| {
+        let counts: Vec<_> = counts.iter().map(|(number, what)| format!("{number} {what}")).collect();
+        (!status.counts_hidden).then(|| counts.join(", "))
     };
     let some = |text: &str| Some(text.to_owned());
     let mut rows = vec![
         ("state", Some(state)),
-        ("message", status.shutdown_message.clone()),
+        ("message", some(&status.shutdown_message)),
         ("cluster", some(&status.cluster)),
         ("leader", Some(format!("{leader}, term {}", status.term))),
     ];
     for problem in &status.problems {
-        let (id, text) = (&problem.id, super::time::localize(&problem.text));
-        rows.push(match problem.namespace.as_deref() {
-            None => ("ALARM", Some(text)),
-            Some(DEFAULT_NAMESPACE) => ("PROBLEM", Some(format!("{text} ({id})"))),
-            Some(namespace) => ("PROBLEM", Some(format!("{text} ({id} in {namespace})"))),
+        let (id, text) = (&problem.id, super::time::localize(&problem.sentence()));
+        rows.push(match problem.namespace.as_str() {
+            "" => ("ALARM", Some(text)),
+            DEFAULT_NAMESPACE => ("PROBLEM", Some(format!("{text} ({id})"))),
+            namespace => ("PROBLEM", Some(format!("{text} ({id} in {namespace})"))),
         });
     }
     rows.push(("PROBLEM", (status.problems_omitted > 0).then(|| format!("and {} more", status.problems_omitted))));
@@ -72,12 +68,12 @@ pub(crate) fn format_cluster_status(status: &StatusView) -> String {
             ]),
         ),
         ("occurrences", format_counts(&[(status.missed, "missed"), (status.skipped, "skipped")])),
-        ("lateness", status.lateness.as_deref().and_then(format_lateness)),
+        ("lateness", format_lateness(&status.lateness).filter(|_| !status.counts_hidden)),
         ("workers", Some(format!("{}, {} slots", status.workers, status.slots))),
-        ("time", Some(status.now.to_string())),
+        ("time", Some(Instant::from(status.now_unix_ms).to_string())),
         (
             "answered by",
-            Some(format!("node {}, version {}, zone data {}", name_of(&status.node), status.version, status.zone_data)),
+            Some(format!("node {}, version {}, zone data {}", name_of(status.node), status.version, status.zone_data)),
         ),
     ]);
     let mut text = format_key_values(&rows);
@@ -87,13 +83,13 @@ pub(crate) fn format_cluster_status(status: &StatusView) -> String {
 }
 
 /// Lists nodes.
-pub(crate) fn format_node_table(nodes: &[NodeView]) -> String {
+pub(crate) fn format_node_table(nodes: &[v1::Node]) -> String {
     let mut table = Table::new(&["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"]);
     for node in nodes {
         table.add_row([
             or_dash(Some(&node.name)),
-            node.id.clone(),
-            node.role.to_string(),
+            node.id.to_string(),
+            State(node.role()).to_string(),
             or_dash(Some(&node.client_address)),
             or_dash(Some(&node.peer_address)),
             if node.reachable { "yes" } else { "NO" }.to_owned(),
@@ -109,17 +105,23 @@ pub(crate) fn format_node_table(nodes: &[NodeView]) -> String {
 }
 
 /// Lists the spool.
-pub(crate) fn format_spool_table(ops: &[SpoolView]) -> String {
+pub(crate) fn format_spool_table(ops: &[v1::SpoolOp]) -> String {
     let mut table = Table::new(&["SEQ", "OPERATION", "TASK", "NAME", "ACCEPTED"]);
     for op in ops {
         let (seq, task) = (op.seq.to_string(), op.task.to_string());
-        table.add_row([seq, op.kind.clone(), task, or_dash(op.name.as_deref()), op.accepted_at.to_string()]);
+        table.add_row([
+            seq,
+            op.kind.clone(),
+            task,
+            or_dash(op.task_name.as_deref()),
+            Instant::from(op.accepted_at_unix_ms).to_string(),
+        ]);
     }
     table.render()
 }
 
 /// Shows the findings of a check.
-pub(crate) fn format_check_result(check: &ClusterCheckView) -> String {
+pub(crate) fn format_check_result(check: &v1::CheckReply) -> String {
     let incomplete = if check.complete { "" } else { "; a bound was met, not everything was looked at" };
     let mut text = format_key_values(&[("looked at", Some(format!("{}{incomplete}", check.summary)))]);
     if check.findings.is_empty() {
@@ -127,7 +129,7 @@ pub(crate) fn format_check_result(check: &ClusterCheckView) -> String {
         return text;
     }
     for finding in &check.findings {
-        let severity = finding.severity.to_uppercase();
+        let severity = State(finding.severity_or_error()).to_string().to_uppercase();
         text.push('\n');
         text.push_str(&format_key_values(&[(severity.as_str(), Some(format!("{}: {}", finding.area, finding.text)))]));
         text.push_str(&format_key_values(&[("  do", Some(finding.advice.clone()))]));

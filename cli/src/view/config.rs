@@ -1,10 +1,10 @@
 //! The settings of the cluster.
 
 use crate::table::Table;
-use sched_document::view::SettingView;
+use sched_proto::v1;
 
 /// Lists settings.
-pub(crate) fn format_settings_table<'a>(settings: impl Iterator<Item = &'a SettingView>) -> String {
+pub(crate) fn format_settings_table<'a>(settings: impl Iterator<Item = &'a v1::Setting>) -> String {
     let mut table = Table::new(&["KEY", "VALUE", "BUILT IN", "SET"]);
     for setting in settings {
         let set = if setting.set { "yes" } else { "no" };

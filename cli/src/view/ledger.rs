@@ -1,7 +1,8 @@
 //! Tables of the outcomes of a task's occurrences.
 
 use super::{Table, or_dash, time};
-use sched_document::view::{Instant, OccurrenceView};
+use sched_document::view::OccurrenceView;
+use sched_proto::show::{Instant, format_run_id};
 
 /// Lists the outcomes of occurrences, on the clock of a zone. Without one, instants stay in UTC.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
@@ -13,9 +14,9 @@ pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> S
             clock(one.scheduled_at),
             or_dash(one.last.map(clock)),
             one.count.to_string(),
-            one.fact.to_owned(),
+            one.fact.clone(),
             or_dash(one.late_ms),
-            or_dash(one.run.as_deref()),
+            or_dash(one.run.map(format_run_id)),
             or_dash(one.state),
             zone.map_or_else(|| one.reason.clone(), |zone| time::localize_instants(&one.reason, zone)),
         ]);

@@ -2,22 +2,25 @@
 
 use super::{format_key_values, or_dash, time};
 use crate::table::Table;
-use sched_client::v1::RunState;
-use sched_document::view::{Instant, ProgressView, RunDetails, RunView, format_memory};
+use sched_client::v1::{self, RunState};
+use sched_proto::show::{Instant, State, decode_result, format_memory, format_run_id, params_by_key};
 
-fn format_run_state(run: &RunView) -> String {
-    match (&run.pending, run.cancelling) {
-        (Some(pending), _) => format!("{} ({pending})", run.state),
-        (None, true) => format!("{} (cancelling)", run.state),
-        (None, false) if run.skipped => format!("{} (skipped)", run.state),
-        (None, false) => run.state.to_string(),
+fn format_run_state(run: &v1::Run) -> String {
+    let state = State(run.state());
+    match run.pending() {
+        v1::Pending::Unspecified if run.cancelling => format!("{state} (cancelling)"),
+        v1::Pending::Unspecified if run.skipped => format!("{state} (skipped)"),
+        v1::Pending::Unspecified => state.to_string(),
+        pending => format!("{state} ({})", State(pending)),
     }
 }
 
 /// How long it has run, or ran; unknown for a LOST run.
-fn format_run_duration(run: &RunView) -> Option<String> {
-    let ms = match run.state.0 {
-        RunState::Assigned | RunState::Running => u64::try_from(time::now().millis_since(run.started_at?.0)).ok(),
+fn format_run_duration(run: &v1::Run) -> Option<String> {
+    let ms = match run.state() {
+        RunState::Assigned | RunState::Running => {
+            u64::try_from(time::now().millis_since(Instant::from(run.started_at_unix_ms?).0)).ok()
+        }
         RunState::Lost => None,
         _ => run.ran_ms,
     };
@@ -25,12 +28,12 @@ fn format_run_duration(run: &RunView) -> Option<String> {
 }
 
 /// Returns the reason for its state, or its progress while it runs.
-fn reason_or_progress(run: &RunView) -> String {
+fn reason_or_progress(run: &v1::Run) -> String {
     run.progress.as_ref().map_or_else(|| run.reason.clone(), format_progress)
 }
 
 /// In one line: `40 % resizing`.
-fn format_progress(progress: &ProgressView) -> String {
+fn format_progress(progress: &v1::Progress) -> String {
     match (progress.percent, progress.message.as_str()) {
         (Some(percent), "") => format!("{percent} %"),
         (Some(percent), message) => format!("{percent} % {message}"),
@@ -42,7 +45,7 @@ fn format_progress(progress: &ProgressView) -> String {
 const NAME_COLUMN: usize = 1;
 
 /// Lists runs so that the usual ones fit 100 columns. `is_of_one_task` leaves out the name, which all of them share.
-pub(crate) fn format_run_table(runs: &[RunView], is_of_one_task: bool) -> String {
+pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String {
     // The reason of a failure has the exit code.
     let mut header = vec!["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "REASON"];
     if is_of_one_task {
@@ -50,16 +53,17 @@ pub(crate) fn format_run_table(runs: &[RunView], is_of_one_task: bool) -> String
     }
     let mut table = Table::new(&header);
     for run in runs {
-        let started = run.started_at;
-        let started = started.map(|started| time::format_omitting_same_date(started, run.scheduled_at, &run.time_zone));
+        let started = run.started_at_unix_ms;
+        let started = started
+            .map(|started| time::format_omitting_same_date(started.into(), run.scheduled_at_unix_ms.into(), &run.zone));
         let mut cells = vec![
-            run.run.clone(),
-            or_dash(run.name.as_ref().or(run.job_title.as_ref())),
+            or_dash(run.id.map(format_run_id)),
+            or_dash(run.task_name.as_ref().or(run.job_title.as_ref())),
             format_run_state(run),
-            time::format_instant_without_weekday(run.scheduled_at, &run.time_zone),
+            time::format_instant_without_weekday(run.scheduled_at_unix_ms, &run.zone),
             or_dash(started.as_deref()),
             or_dash(format_run_duration(run).as_deref()),
-            time::localize_instants(&reason_or_progress(run), &run.time_zone),
+            time::localize_instants(&reason_or_progress(run), &run.zone),
         ];
         if is_of_one_task {
             cells.remove(NAME_COLUMN);
@@ -70,19 +74,19 @@ pub(crate) fn format_run_table(runs: &[RunView], is_of_one_task: bool) -> String
 }
 
 /// Lists runs with more columns, and instants in UTC.
-pub(crate) fn format_wide_run_table(runs: &[RunView]) -> String {
+pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
     let header = ["RUN", "STATE", "SCHEDULED", "STARTED", "ENDED", "LATE MS", "WORKER", "ATTEMPTS", "EXIT", "REASON"];
     let mut table = Table::new(&header);
     for run in runs {
         table.add_row([
-            run.run.clone(),
+            or_dash(run.id.map(format_run_id)),
             format_run_state(run),
-            run.scheduled_at.to_string(),
-            or_dash(run.started_at),
-            or_dash(run.ended_at),
+            Instant::from(run.scheduled_at_unix_ms).to_string(),
+            or_dash(run.started_at_unix_ms.map(Instant::from)),
+            or_dash(run.ended_at_unix_ms.map(Instant::from)),
             or_dash(run.late_ms),
-            or_dash(run.worker.as_deref()),
-            run.attempts.to_string(),
+            or_dash(Some(&run.worker)),
+            run.attempts_count.to_string(),
             or_dash(run.exit_code),
             reason_or_progress(run),
         ]);
@@ -91,41 +95,41 @@ pub(crate) fn format_wide_run_table(runs: &[RunView]) -> String {
 }
 
 /// Shows one run, with its children.
-pub(crate) fn run_details(details: &RunDetails, children: &[RunView]) -> String {
-    let run = &details.run;
-    let params: Vec<_> = run.params.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let clock = |instant: Option<Instant>| time::format_instant(instant, &run.time_zone);
+pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> String {
+    let run = &details.run.clone().unwrap_or_default();
+    let params: Vec<_> = params_by_key(&run.params).iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let clock = |instant: Option<i64>| time::format_instant(instant, &run.zone);
     let mut text = format_key_values(&[
-        ("run", Some(run.run.clone())),
-        ("name", run.name.clone()),
-        ("parent", run.parent.clone()),
-        ("needs", Some(run.needs.join(" "))),
-        ("follows", run.follows.clone()),
+        ("run", run.id.map(format_run_id)),
+        ("name", run.task_name.clone()),
+        ("parent", run.parent.map(format_run_id)),
+        ("needs", Some(Vec::from_iter(run.needs.iter().copied().map(format_run_id)).join(" "))),
+        ("follows", run.follows.map(format_run_id)),
         ("state", Some(format_run_state(run))),
-        ("origin", Some(run.origin.clone())),
-        ("delayed until", clock(run.delayed_until)),
-        ("scheduled", clock(Some(run.scheduled_at))),
-        ("assigned", clock(run.assigned_at)),
-        ("started", clock(run.started_at)),
-        ("ended", clock(run.ended_at)),
+        ("origin", Some(State(run.origin()).to_string())),
+        ("delayed until", clock(run.delayed_until_unix_ms)),
+        ("scheduled", clock(Some(run.scheduled_at_unix_ms))),
+        ("assigned", clock(run.assigned_at_unix_ms)),
+        ("started", clock(run.started_at_unix_ms)),
+        ("ended", clock(run.ended_at_unix_ms)),
         ("late", run.late_ms.map(|ms| format!("{ms} ms"))),
         ("queue", run.queue.clone()),
-        ("worker", run.worker.clone()),
+        ("worker", Some(run.worker.clone())),
         (
             "progress",
             run.progress.as_ref().map(|last| {
                 format!(
                     "{} (at {})",
                     format_progress(last),
-                    time::format_instant_without_weekday(last.reported_at, &run.time_zone)
+                    time::format_instant_without_weekday(last.reported_at_unix_ms, &run.zone)
                 )
             }),
         ),
-        ("result", details.result.as_ref().map(serde_json::Value::to_string)),
+        ("result", decode_result(&details.result).as_ref().map(serde_json::Value::to_string)),
         ("exit code", run.exit_code.map(|code| code.to_string())),
-        ("processor time", run.cpu_ms.map(time::format_duration)),
-        ("peak memory", run.memory_peak_bytes.map(format_memory)),
-        ("reason", Some(time::localize_instants(&run.reason, &run.time_zone))),
+        ("processor time", run.usage.map(|usage| time::format_duration(usage.cpu_ms))),
+        ("peak memory", run.usage.map(|usage| format_memory(usage.memory_peak_bytes))),
+        ("reason", Some(time::localize_instants(&run.reason, &run.zone))),
         ("parameters", Some(params.join(", "))),
         ("workers lost", (run.losses > 0).then(|| run.losses.to_string())),
         ("stale reports", (run.stale_reports > 0).then(|| run.stale_reports.to_string())),
@@ -134,24 +138,24 @@ pub(crate) fn run_details(details: &RunDetails, children: &[RunView]) -> String 
         let mut table = Table::new(&["WORKER", "RUN", "STATE", "FOR", "REASON"]);
         for child in children {
             table.add_row([
-                or_dash(child.worker.as_deref()),
-                child.run.clone(),
+                or_dash(Some(&child.worker)),
+                or_dash(child.id.map(format_run_id)),
                 format_run_state(child),
                 or_dash(format_run_duration(child).as_deref()),
-                time::localize_instants(&reason_or_progress(child), &run.time_zone),
+                time::localize_instants(&reason_or_progress(child), &run.zone),
             ]);
         }
         text.push('\n');
         text.push_str(&table.render());
     }
-    if !details.attempt_list.is_empty() {
+    if !run.attempts.is_empty() {
         let mut table = Table::new(&["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"]);
-        for attempt in &details.attempt_list {
-            let ended = or_dash(attempt.ended.as_deref());
+        for attempt in &run.attempts {
+            let ended = or_dash((attempt.ended() != v1::AttemptEnd::Unspecified).then(|| State(attempt.ended())));
             table.add_row([
-                attempt.token.clone(),
+                attempt.token(),
                 attempt.worker.clone(),
-                clock(Some(attempt.assigned_at)).unwrap_or_default(),
+                clock(Some(attempt.assigned_at_unix_ms)).unwrap_or_default(),
                 ended,
             ]);
         }
@@ -160,7 +164,7 @@ pub(crate) fn run_details(details: &RunDetails, children: &[RunView]) -> String 
     }
     if !details.output_tail.is_empty() {
         text.push_str("\noutput:\n");
-        text.push_str(&crate::output::escape_controls(&details.output_tail));
+        text.push_str(&crate::output::escape_controls(&String::from_utf8_lossy(&details.output_tail)));
         if !text.ends_with('\n') {
             text.push('\n');
         }

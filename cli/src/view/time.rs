@@ -5,7 +5,7 @@ use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
 use sched_core::schedule::Zones as _;
 use sched_core::time::rewrite_instants;
-use sched_document::view::Instant;
+use sched_proto::show::Instant;
 use std::sync::LazyLock;
 
 static ZONES: LazyLock<SystemZones> = LazyLock::new(SystemZones::open);
@@ -40,13 +40,13 @@ pub(crate) fn format_occurrence(at: Instant, zone: &str) -> String {
 }
 
 /// The same for an instant that may be absent.
-pub(crate) fn format_instant(at: Option<Instant>, zone: &str) -> Option<String> {
-    at.map(|at| format_in_zone(at.0, zone))
+pub(crate) fn format_instant(at: Option<impl Into<Instant>>, zone: &str) -> Option<String> {
+    at.map(|at| format_in_zone(at.into().0, zone))
 }
 
 /// The same without the weekday, where columns are narrow: `2026-12-18 03:00 CET`.
-pub(crate) fn format_instant_without_weekday(at: Instant, zone: &str) -> String {
-    let text = format_in_zone(at.0, zone);
+pub(crate) fn format_instant_without_weekday(at: impl Into<Instant>, zone: &str) -> String {
+    let text = format_in_zone(at.into().0, zone);
     match text.split_once(' ') {
         Some((_, rest)) => rest.to_owned(),
         None => text,

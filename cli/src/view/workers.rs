@@ -2,11 +2,12 @@
 
 use super::{escape_line, or_dash};
 use crate::table::Table;
-use sched_document::view::WorkerView;
+use sched_proto::show::State;
+use sched_proto::v1;
 use std::fmt::Write as _;
 
 /// Lists workers.
-pub(crate) fn format_worker_table(workers: &[WorkerView]) -> String {
+pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
     let mut table =
         Table::new(&["WORKER", "STATE", "DRAINED", "RUNNING", "SLOTS", "NODE", "CONTACT", "SESSION", "LABELS"]);
     for worker in workers {
@@ -19,25 +20,25 @@ pub(crate) fn format_worker_table(workers: &[WorkerView]) -> String {
         let contact = worker.last_contact_ms.map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
         table.add_row([
             worker.name.clone(),
-            worker.state.to_string(),
-            match &worker.drain_note {
-                Some(note) => format!("yes: {note}"),
-                None if worker.drained => "yes".to_owned(),
+            State(worker.state()).to_string(),
+            match &worker.drain {
+                Some(drain) if drain.note.is_empty() => "yes".to_owned(),
+                Some(drain) => format!("yes: {}", drain.note),
                 None => "no".to_owned(),
             },
             worker.running.to_string(),
             worker.slots.to_string(),
-            or_dash(worker.node.as_deref()),
+            or_dash(worker.node),
             or_dash(contact.as_deref()),
-            or_dash(worker.session.as_deref()),
+            or_dash(Some(&worker.session)),
             or_dash(Some(labels.join(" ")).filter(|labels| !labels.is_empty()).as_deref()),
         ]);
     }
     let mut text = table.render();
     for worker in workers {
-        if let Some(fault) = &worker.fault {
+        if !worker.fault.is_empty() {
             // Below the table: it is a sentence. Writing into a String cannot fail.
-            let _ = writeln!(text, "\n{}: {}", escape_line(&worker.name), escape_line(fault));
+            let _ = writeln!(text, "\n{}: {}", escape_line(&worker.name), escape_line(&worker.fault));
         }
     }
     text

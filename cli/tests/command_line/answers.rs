@@ -174,7 +174,7 @@ async fn task_files_may_be_in_utf_16() {
 async fn connect_worker(cluster: &sched_tests::Cluster, queues: &[&str]) -> FakeWorker {
     let mut hello = hello("w", 1, 1, &[1]);
     hello.queues = queues.iter().map(ToString::to_string).collect();
-    FakeWorker::open_session(&cluster.nodes[0], &cluster.keys.admin(), hello).await.expect("a session")
+    FakeWorker::open_session(&cluster.nodes[0], cluster.keys.admin(), hello).await.expect("a session")
 }
 
 #[tokio::test]

@@ -45,14 +45,7 @@ impl Records {
 }
 
 fn task_reply(task: &v1::Task) -> v1::TaskReply {
-    v1::TaskReply {
-        id: task.id,
-        name: task.spec.clone().and_then(|spec| spec.name),
-        state: task.state,
-        next_run: task.next_run,
-        warnings: Vec::new(),
-        dependents: Vec::new(),
-    }
+    task.into()
 }
 
 fn next_run(at: i64) -> Option<v1::NextRun> {
@@ -84,7 +77,7 @@ impl Fixture {
                 ..Default::default()
             };
             records.tasks.insert(id, task);
-            v1::SubmitReply { id, name, state, next_run, warnings: Vec::new() }
+            v1::TaskReply { id, name, state, next_run, ..Default::default() }
         });
         fixture.script(|records, request: v1::UpdateRequest| {
             let task = records.task(request.task);
@@ -244,15 +237,13 @@ pub(crate) async fn full_cluster() -> Fixture {
         let mut state = cluster.state();
         populate_task(state.tasks.get_mut(&1).expect("just enqueued"));
         state.runs = [((1, 2), full_run()), ((1, 3), pending_run())].into();
-        let missed = v1::LedgerMissed {
-            first_unix_ms: BASE_TIME_MS,
-            last_unix_ms: BASE_TIME_MS + 60_000,
-            count: 2,
-            reason: "grace".into(),
-        };
         state.ledger = vec![v1::LedgerLine {
             at_unix_ms: BASE_TIME_MS + 61_000,
-            fact: Some(v1::ledger_line::Fact::Missed(missed)),
+            fact: v1::LedgerFact::Missed.into(),
+            first_unix_ms: Some(BASE_TIME_MS),
+            last_unix_ms: Some(BASE_TIME_MS + 60_000),
+            count: 2,
+            reason: "grace".into(),
         }];
     }
     script_tasks_and_runs(&cluster);
@@ -278,12 +269,18 @@ fn script_tasks_and_runs(cluster: &Fixture) {
         task.next_run = next_run(1_801_440_000_000);
         task_reply(task)
     });
-    cluster.set_fixed_reply::<v1::RetryRequest>(run_reply(2));
+    cluster.script(|_, request: v1::ChangeRunsRequest| v1::ChangeRunsReply {
+        changed: request.runs,
+        ..Default::default()
+    });
     cluster.set_fixed_reply::<v1::TriggerRequest>(run_reply(1));
-    cluster.set_fixed_reply::<v1::BackfillRequest>(v1::BackfillReply {
-        runs: vec![run_id(1), run_id(2)],
-        scheduled_at_unix_ms: vec![NOW - 2000, NOW - 1000],
-        left_out: 0,
+    cluster.script(move |_, request: v1::BackfillRequest| {
+        let run = |number, scheduled_at_unix_ms| v1::BackfilledRun {
+            run: (!request.dry_run).then(|| run_id(number)),
+            task: 1,
+            scheduled_at_unix_ms,
+        };
+        v1::BackfillReply { runs: vec![run(1, NOW - 2000), run(2, NOW - 1000)], left_out: 0 }
     });
     cluster.set_fixed_reply::<v1::ListOutcomesRequest>(v1::ListOutcomesReply::default());
     cluster.set_fixed_reply::<v1::DeleteHistoryRequest>(v1::DeleteHistoryReply { runs: 3, ledger_lines: 1 });
@@ -312,12 +309,14 @@ fn script_cluster(cluster: &Fixture) {
     cluster.set_fixed_reply::<v1::SetConfigRequest>(config);
     let (zone, generation, changed_at_unix_ms) = ("Europe/Zurich".to_owned(), 11, NOW);
     cluster.set_fixed_reply::<v1::SetCalendarRequest>(v1::SetCalendarReply {
+        name: "holidays".into(),
         generation,
         days: 2,
         ..Default::default()
     });
     let calendar = Some(v1::Calendar { zone: zone.clone(), days: vec![20_819, 20_820], ..Default::default() });
     cluster.set_fixed_reply::<v1::GetCalendarRequest>(v1::GetCalendarReply {
+        name: "holidays".into(),
         calendar,
         generation,
         changed_at_unix_ms,
@@ -339,7 +338,7 @@ fn script_access(cluster: &Fixture) {
     cluster.set_fixed_reply::<v1::ListTokensRequest>(v1::ListTokensReply { tokens: vec![full_token()], more: false });
     cluster.set_fixed_reply::<v1::ListSecretsRequest>(v1::ListSecretsReply { secrets: vec![full_secret()] });
     cluster.set_fixed_reply::<v1::GetTrustRequest>(full_trust());
-    cluster.set_fixed_reply::<v1::SetNamespaceRequest>(v1::SetNamespaceReply { generation: 1 });
+    cluster.set_fixed_reply::<v1::SetNamespaceRequest>(v1::Namespace { generation: 1, ..Default::default() });
     let rules = Some(v1::NamespaceRules {
         actions: allow_list(&["http"]),
         users: allow_list(&[]),

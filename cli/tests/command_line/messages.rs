@@ -141,6 +141,16 @@ async fn invalid_value_error_names_flag_value_and_valid_example() {
 }
 
 #[tokio::test]
+async fn rejected_run_does_not_keep_others_from_changing() {
+    let cluster = start_node().await;
+    run_ok(&cluster, "enqueue --manual --name here --queue unserved").await;
+    run_ok(&cluster, "run here").await;
+    let ran = run(&cluster, "cancel 9:1 1:1").await;
+    assert_eq!((ran.code, ran.stdout.as_str()), (4, "1:1\n"), "{ran:?}");
+    assert!(ran.stderr.contains("9:1") && ran.stderr.contains("does not exist"), "{ran:?}");
+}
+
+#[tokio::test]
 async fn refusal_exits_with_1_and_not_found_with_4() {
     let cluster = start_node().await;
     let ran = run(&cluster, "enqueue --at 2020-01-01T00:00:00Z --sample ok").await;

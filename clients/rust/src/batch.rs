@@ -24,8 +24,8 @@ impl Client {
     pub async fn submit_many(
         &self,
         submissions: &[Submission],
-    ) -> Result<Vec<Result<v1::SubmitReply, ClientError>>, ClientError> {
-        let mut results: Vec<Option<Result<v1::SubmitReply, ClientError>>> = Vec::with_capacity(submissions.len());
+    ) -> Result<Vec<Result<v1::TaskReply, ClientError>>, ClientError> {
+        let mut results: Vec<Option<Result<v1::TaskReply, ClientError>>> = Vec::with_capacity(submissions.len());
         let mut items = Vec::with_capacity(submissions.len());
         for submission in submissions {
             match submission.to_wire() {
@@ -61,7 +61,7 @@ impl Client {
     async fn submit_batch(
         &self,
         batch: &[v1::SubmitRequest],
-    ) -> Result<Vec<Result<v1::SubmitReply, ClientError>>, ClientError> {
+    ) -> Result<Vec<Result<v1::TaskReply, ClientError>>, ClientError> {
         let request = v1::SubmitManyRequest { items: batch.to_vec() };
         // The last reply for each item: accepted items stay accepted when the others run out of time.
         let last: Mutex<Option<v1::SubmitManyReply>> = Mutex::default();
@@ -107,7 +107,7 @@ impl Client {
     ///
     /// Each result belongs to the task at the same position in the input. A batch that got no answer gives its error to each of its tasks,
     /// and the stream continues: whether to stop is the caller's decision.
-    pub fn submit_all<S>(&self, submissions: S) -> impl Stream<Item = Result<v1::SubmitReply, ClientError>>
+    pub fn submit_all<S>(&self, submissions: S) -> impl Stream<Item = Result<v1::TaskReply, ClientError>>
     where
         S: Stream<Item = Submission>,
     {

@@ -147,7 +147,7 @@ impl Client {
     /// # Errors
     ///
     /// When it is not acceptable (found here or by the cluster), or no node responds.
-    pub async fn submit(&self, submission: Submission) -> Result<v1::SubmitReply, ClientError> {
+    pub async fn submit(&self, submission: Submission) -> Result<v1::TaskReply, ClientError> {
         self.call(submission.to_wire()?).await
     }
 

@@ -41,7 +41,7 @@ fn accepting_cluster(nodes: usize) -> FakeCluster {
         }
         id += 1;
         names.insert(name.clone(), id);
-        Ok(v1::SubmitReply { id, name, ..Default::default() })
+        Ok(v1::TaskReply { id, name, ..Default::default() })
     });
     cluster
 }
@@ -62,7 +62,7 @@ fn sample_submission() -> Submission {
 }
 
 /// Submits a task through a new client.
-async fn submit_sample(cluster: &FakeCluster) -> Result<v1::SubmitReply, ClientError> {
+async fn submit_sample(cluster: &FakeCluster) -> Result<v1::TaskReply, ClientError> {
     client(cluster).submit(sample_submission()).await
 }
 

@@ -114,7 +114,7 @@ pub(super) fn command(call: Call, namespace: &str, id: u64) -> Option<Command> {
         // A change of members is not a command, and a logout revokes the caller's token.
         Call::ChangeMembers | Call::Logout => return None,
         // They propose the commands of other calls.
-        Call::Apply | Call::ApplyApp | Call::Poll => return None,
+        Call::Apply | Call::ApplyApp | Call::ChangeRuns | Call::Poll => return None,
         Call::GetTask
         | Call::ListTasks
         | Call::GetRun

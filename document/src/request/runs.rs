@@ -94,8 +94,8 @@ enum LostRunOutcome {
 }
 
 impl ResolveLostRun {
-    /// Returns the message for a run.
-    pub fn to_message(&self, run: v1::RunId) -> v1::ResolveRequest {
-        v1::ResolveRequest { request: None, run: Some(run), resolution: self.outcome as i32 }
+    /// Returns the outcome, as a message has it.
+    pub fn resolution(&self) -> i32 {
+        self.outcome as i32
     }
 }

@@ -61,23 +61,6 @@ impl ListTasks {
     }
 }
 
-/// Options for removing a task from the queue.
-#[derive(Args, Deserialize, JsonSchema, Debug)]
-#[group(skip)]
-pub struct Dequeue {
-    /// Also cancel the live runs, which otherwise continue
-    #[arg(long)]
-    #[serde(default)]
-    pub kill: bool,
-}
-
-impl Dequeue {
-    /// Returns the message for a task.
-    pub fn to_message(&self, task: &str, scope: &RequestScope<'_>) -> v1::DequeueRequest {
-        v1::DequeueRequest { request: None, task: scope.parse_task_ref(task), kill: self.kill }
-    }
-}
-
 /// A pause.
 #[derive(Args, Deserialize, JsonSchema, Debug)]
 #[group(skip)]

@@ -1,6 +1,6 @@
 //! Answers to changes.
 
-use super::{ChangedTaskView, Instant, TaskView, strip_enum_prefix};
+use sched_proto::show::State;
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -8,8 +8,9 @@ use serde::Serialize;
 /// A task of a document, after it was applied.
 #[derive(Serialize, JsonSchema, Debug, PartialEq)]
 pub struct AppliedTaskView {
+    /// The task.
     #[serde(flatten)]
-    pub task: ChangedTaskView,
+    pub task: v1::TaskReply,
     /// `created`, `updated`, `unchanged` or `removed`; in a dry run with the prefix `would be`.
     pub result: String,
     /// A warning about behaviour that its owner may not expect.
@@ -18,20 +19,21 @@ pub struct AppliedTaskView {
 }
 
 impl AppliedTaskView {
-    pub fn new(task: ChangedTaskView, result: &str) -> Self {
+    /// Returns a result without a note.
+    pub fn new(task: v1::TaskReply, result: &str) -> Self {
         Self { task, result: result.to_owned(), note: None }
     }
 
     /// Shows the reply to `Apply`.
     pub fn from_reply(reply: v1::ApplyReply, is_dry_run: bool) -> Self {
-        let result = strip_enum_prefix(reply.result().as_str_name(), "APPLY_RESULT_").to_ascii_lowercase();
+        let result = State(reply.result()).to_string();
         let is_planned = is_dry_run && reply.result() != v1::ApplyResult::Unchanged;
         let task = reply.task.unwrap_or_default();
         let note = Self::needs_note(&task);
-        let mut task = ChangedTaskView::from(TaskView::new(task));
+        let mut task = v1::TaskReply::from(&task);
         task.warnings = reply.warnings;
         if task.id == 0 {
-            task.state = None;
+            task.set_state(v1::TaskState::Unspecified);
         }
         let result = if is_planned { format!("would be {result}") } else { result };
         Self { task, result, note }
@@ -43,19 +45,6 @@ impl AppliedTaskView {
     }
 }
 
-/// Result of deleting history.
-#[derive(Serialize, JsonSchema, Debug)]
-pub struct DeletedHistoryView {
-    pub runs: u64,
-    pub ledger_lines: u64,
-}
-
-/// Result of clearing the spool.
-#[derive(Serialize, JsonSchema, Debug)]
-pub struct ClearedSpoolView {
-    pub removed: u64,
-}
-
 /// State of the scheduler as a whole.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct SchedulerState {
@@ -63,39 +52,43 @@ pub struct SchedulerState {
     pub state: &'static str,
 }
 
-/// The time of the state.
-#[derive(Serialize, JsonSchema, Debug)]
-pub struct ClockView {
-    pub now: Instant,
-}
-
 /// A worker after it was drained or undrained.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct WorkerDrainView {
+    /// Its name.
     pub worker: String,
+    /// Whether it gets no new runs.
     pub drained: bool,
 }
 
 /// A worker that the cluster has forgotten.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct ForgottenWorkerView {
+    /// Its name.
     pub worker: String,
 }
 
 /// A secret after a change.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct ChangedSecretView {
+    /// Its name.
     pub name: String,
+    /// Its namespace.
     pub namespace: String,
+    /// Grows with each new value.
     pub version: u64,
 }
 
 /// A new token. This is the only time that it is shown.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct NewToken {
+    /// Its number.
     pub id: u64,
+    /// Its name.
     pub name: String,
+    /// Its role.
     pub role: String,
+    /// The token itself, with its secret.
     pub token: String,
     /// The command that its user types; absent for a program.
     pub command: Option<String>,

@@ -1,9 +1,9 @@
 //! A task's ledger: its lines, and the outcomes of all its occurrences.
 
-use super::{Instant, RunView, State, format_instant, format_optional_instant, format_run_id};
 use sched_core::outcomes::Span;
 use sched_core::task::OccurrenceOutcome;
 use sched_proto::convert::to_wire;
+use sched_proto::show::{Instant, State};
 use sched_proto::v1;
 use schemars::JsonSchema;
 use serde::Serialize;
@@ -12,66 +12,6 @@ use std::cmp::Reverse;
 /// Reason of the occurrences that are listed without their runs or lines.
 const SUMMARY: &str = "only the outcome is listed";
 
-/// A line of a task's ledger.
-#[derive(Serialize, JsonSchema, Debug)]
-pub struct LedgerView {
-    pub at: Instant,
-    /// `missed`, `skipped` or `drain_failed`.
-    pub fact: &'static str,
-    pub first: Option<Instant>,
-    pub last: Option<Instant>,
-    pub count: u64,
-    pub reason: String,
-}
-
-/// Shows a line.
-pub(super) fn ledger_view(line: v1::LedgerLine) -> LedgerView {
-    use v1::ledger_line::Fact;
-    let (fact, first, last, count, reason) = match line.fact {
-        Some(Fact::Missed(missed)) => {
-            ("missed", Some(missed.first_unix_ms), Some(missed.last_unix_ms), missed.count, missed.reason)
-        }
-        Some(Fact::Skipped(skipped)) => {
-            let at = Some(skipped.scheduled_at_unix_ms);
-            ("skipped", at, at, 1, skipped.reason)
-        }
-        Some(Fact::StaleReport(report)) => {
-            let run = format_run_id(report.run.unwrap_or_default());
-            let reason = format!(
-                "worker {} reported {} of run {run}, which it was to have given up",
-                report.worker, report.verdict
-            );
-            ("stale_report", None, None, 1, reason)
-        }
-        Some(Fact::Resolved(resolved)) => {
-            let run = format_run_id(resolved.run.unwrap_or_default());
-            let by = match resolved.principal.as_str() {
-                "" => "by hand".to_owned(),
-                principal => format!("by {principal}"),
-            };
-            let reason = format!("lost run {run} resolved as {}, {by}", resolved.resolution);
-            ("resolved", None, None, 1, reason)
-        }
-        Some(Fact::Closed(closed)) => (
-            "skipped",
-            Some(closed.first_unix_ms),
-            Some(closed.last_unix_ms),
-            closed.count,
-            format!("calendar {}", closed.calendar),
-        ),
-        Some(Fact::DrainFailed(failed)) => ("drain_failed", None, None, 0, failed.reason),
-        None => ("unknown", None, None, 0, String::new()),
-    };
-    LedgerView {
-        at: format_instant(line.at_unix_ms),
-        fact,
-        first: format_optional_instant(first),
-        last: format_optional_instant(last),
-        count,
-        reason,
-    }
-}
-
 /// Outcome of an occurrence, or of several consecutive ones.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct OccurrenceView {
@@ -79,14 +19,19 @@ pub struct OccurrenceView {
     pub scheduled_at: Instant,
     /// When the last of several was due.
     pub last: Option<Instant>,
+    /// Number of occurrences.
     pub count: u64,
     /// With a run: `ran`, `running`, `waiting`, `lost`, `expired`, `not_run`. Without one: `missed`, `skipped`, `expired`. About no
     /// occurrence: `stale_report`, `resolved` and `drain_failed`. If only the outcome is kept: `finished`, `failed`, `cancelled`, `missed`,
     /// `skipped`.
-    pub fact: &'static str,
+    pub fact: String,
+    /// Time from when it was due to its first assignment.
     pub late_ms: Option<i64>,
-    pub run: Option<String>,
+    /// Its run.
+    pub run: Option<v1::RunId>,
+    /// State of its run.
     pub state: Option<State<v1::RunState>>,
+    /// Explanation for people.
     pub reason: String,
 }
 
@@ -98,9 +43,9 @@ pub fn list_occurrences_newest_first(
     outcomes: &v1::ListOutcomesReply,
     before_unix_ms: Option<i64>,
 ) -> Vec<OccurrenceView> {
-    let mut list: Vec<_> = runs.into_iter().map(|run| occurrence_from_run(RunView::new(run))).collect();
-    list.extend(lines.into_iter().map(|line| occurrence_from_ledger_line(ledger_view(line))));
-    list.retain(|view| before_unix_ms.is_none_or(|before| view.scheduled_at < format_instant(before)));
+    let mut list: Vec<_> = runs.into_iter().map(occurrence_from_run).collect();
+    list.extend(lines.into_iter().map(occurrence_from_ledger_line));
+    list.retain(|view| before_unix_ms.is_none_or(|before| view.scheduled_at < Instant::from(before)));
     list.sort_by_key(|view| view.scheduled_at);
     let mut summaries = Vec::new();
     for (spans, is_range) in [(&outcomes.spans, false), (&outcomes.ranges, true)] {
@@ -126,8 +71,8 @@ pub fn list_occurrences_newest_first(
 fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceView]) -> Vec<Span> {
     let is_its_outcome = |outcome: &OccurrenceOutcome| to_wire::occurrence_outcome(*outcome) == span.outcome();
     let mut rest = OccurrenceOutcome::ALL.into_iter().find(is_its_outcome).map(|outcome| Span {
-        first: format_instant(span.first_unix_ms).0,
-        last: format_instant(span.last_unix_ms).0,
+        first: Instant::from(span.first_unix_ms).0,
+        last: Instant::from(span.last_unix_ms).0,
         count: span.count,
         outcome,
     });
@@ -157,7 +102,7 @@ fn occurrence_from_span(span: Span) -> OccurrenceView {
         scheduled_at: Instant(span.first),
         last: (span.count > 1).then_some(Instant(span.last)),
         count: span.count,
-        fact: span.outcome.as_str(),
+        fact: span.outcome.as_str().to_owned(),
         late_ms: None,
         run: None,
         state: None,
@@ -165,36 +110,36 @@ fn occurrence_from_span(span: Span) -> OccurrenceView {
     }
 }
 
-fn occurrence_from_run(run: RunView) -> OccurrenceView {
+fn occurrence_from_run(run: v1::Run) -> OccurrenceView {
     // A parent has no attempts of its own.
     let has_run_children = run.children.as_ref().is_some_and(|all| all.skipped < all.total);
-    let fact = match run.state.0 {
+    let fact = match run.state() {
         v1::RunState::Pending => "waiting",
         v1::RunState::Assigned | v1::RunState::Running => "running",
         v1::RunState::Lost => "lost",
-        _ if run.attempts > 0 || has_run_children => "ran",
+        _ if run.attempts_count > 0 || has_run_children => "ran",
         _ => expired_or_given_outcome("not_run", &run.reason),
     };
     OccurrenceView {
-        scheduled_at: run.scheduled_at,
+        scheduled_at: run.scheduled_at_unix_ms.into(),
         last: None,
         count: 1,
-        fact,
+        fact: fact.to_owned(),
         late_ms: run.late_ms,
-        run: Some(run.run),
-        state: Some(run.state),
+        run: run.id,
+        state: Some(State(run.state())),
         reason: run.reason,
     }
 }
 
-fn occurrence_from_ledger_line(line: LedgerView) -> OccurrenceView {
+fn occurrence_from_ledger_line(line: v1::LedgerLine) -> OccurrenceView {
     OccurrenceView {
-        scheduled_at: line.first.unwrap_or(line.at),
-        last: line.last.filter(|_| line.count > 1),
+        scheduled_at: line.first_unix_ms.unwrap_or(line.at_unix_ms).into(),
+        last: line.last_unix_ms.filter(|_| line.count > 1).map(Instant::from),
         count: line.count,
-        fact: match line.fact {
-            "missed" => expired_or_given_outcome("missed", &line.reason),
-            fact => fact,
+        fact: match line.fact() {
+            v1::LedgerFact::Missed => expired_or_given_outcome("missed", &line.reason).to_owned(),
+            fact => State(fact).to_string(),
         },
         late_ms: None,
         run: None,
@@ -228,15 +173,15 @@ mod tests {
         let run = v1::Run { scheduled_at_unix_ms: 40, state: v1::RunState::Running.into(), ..v1::Run::default() };
         let line = v1::LedgerLine {
             at_unix_ms: 90,
-            fact: Some(v1::ledger_line::Fact::Missed(v1::LedgerMissed {
-                first_unix_ms: 60,
-                last_unix_ms: 80,
-                count: 3,
-                reason: "paused".into(),
-            })),
+            fact: v1::LedgerFact::Missed.into(),
+            first_unix_ms: Some(60),
+            last_unix_ms: Some(80),
+            count: 3,
+            reason: "paused".into(),
         };
         let list = list_occurrences_newest_first(vec![run], vec![line], &outcomes, None);
-        let shown: Vec<_> = list.iter().map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact)).collect();
+        let shown: Vec<_> =
+            list.iter().map(|view| (view.scheduled_at.0.as_millis(), view.count, view.fact.as_str())).collect();
         let expected =
             [(60, 3, "missed"), (50, 1, "finished"), (40, 1, "running"), (10, 4, "finished"), (1, 3, "missed")];
         assert_eq!(shown, expected);
@@ -250,7 +195,7 @@ mod tests {
                 children: Some(v1::Children { total: 2, finished: 2 - skipped, skipped, ..v1::Children::default() }),
                 ..v1::Run::default()
             };
-            assert_eq!(occurrence_from_run(RunView::new(parent)).fact, fact);
+            assert_eq!(occurrence_from_run(parent).fact, fact);
         }
     }
 }

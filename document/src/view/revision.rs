@@ -1,6 +1,5 @@
 //! Definitions that a task has had.
 
-use super::{Instant, format_instant};
 use crate::{Document, Field, fields};
 use sched_core::Timestamp;
 use sched_core::task::TaskSpec;
@@ -12,11 +11,9 @@ use serde::Serialize;
 /// A definition of a task.
 #[derive(Serialize, JsonSchema, Debug)]
 pub struct RevisionView {
-    pub revision: u64,
-    pub at: Instant,
-    pub by: String,
-    /// The parts that differ from the revision before; empty for the oldest one.
-    pub changed: Vec<String>,
+    /// The revision.
+    #[serde(flatten)]
+    pub revision: v1::Revision,
     /// Absent for a form that this release does not know.
     pub document: Option<Document>,
 }
@@ -24,8 +21,11 @@ pub struct RevisionView {
 /// A field in which two definitions differ, with its items in each.
 #[derive(Serialize, Debug)]
 pub struct FieldDifference {
+    /// Its name.
     pub field: &'static str,
+    /// Its old items.
     pub from: Vec<String>,
+    /// Its new items.
     pub to: Vec<String>,
 }
 
@@ -36,13 +36,7 @@ pub fn decode_revision_spec(revision: &v1::Revision) -> Option<TaskSpec> {
 
 impl From<v1::Revision> for RevisionView {
     fn from(revision: v1::Revision) -> Self {
-        Self {
-            document: decode_revision_spec(&revision).map(|spec| Document::from_spec(&spec)),
-            revision: revision.number,
-            at: format_instant(revision.at_unix_ms),
-            by: revision.by,
-            changed: revision.changed,
-        }
+        Self { document: decode_revision_spec(&revision).map(|spec| Document::from_spec(&spec)), revision }
     }
 }
 

@@ -77,6 +77,7 @@ fn build_set_reply(
     let stored: Option<Calendar> = read_record(&api.replica.view(), &key, Kind::Calendar).or_stop();
     let stored = stored.map(|calendar| to_wire::calendar_summary(name, &calendar));
     Ok(SetCalendarReply {
+        name: name.to_owned(),
         days: stored.as_ref().map_or(0, |calendar| calendar.days),
         intervals: stored.as_ref().map_or(0, |calendar| calendar.intervals),
         warnings,
@@ -153,6 +154,7 @@ pub(super) async fn get(
     let users = view.scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX).or_stop();
     let source = visible_source(&view, &access, (&namespace, &name), &calendar.spec);
     Ok(GetCalendarReply {
+        name,
         calendar: Some(v1::Calendar { source, ..to_wire::calendar(&calendar.spec) }),
         generation: calendar.generation,
         changed_at_unix_ms: calendar.changed_at.as_millis(),

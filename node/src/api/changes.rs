@@ -2,7 +2,7 @@
 
 use super::apply::apply_to_staged_tables;
 use super::idempotency::RequestContext;
-use super::reads::{self, adjust_reply_for_pause, task_and_status};
+use super::reads::{self, complete_task_reply, task_and_status};
 use super::{ApiContext, warnings};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
@@ -187,7 +187,7 @@ pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequ
     validate::validate_text("note", &call.note)?;
     let note = call.note;
     let reply = propose(api, &asked, Command::Pause { task, until, note }).await?;
-    Ok(adjust_reply_for_pause(api, task_reply(&reply)?).await?)
+    Ok(complete_task_reply(api, caller, task_reply(&reply)?).await)
 }
 
 pub(super) async fn shut_down_scheduler(
@@ -356,7 +356,7 @@ pub(super) async fn reschedule_task(
         },
     )
     .await?;
-    Ok(adjust_reply_for_pause(api, reply).await?)
+    Ok(complete_task_reply(api, caller, reply).await)
 }
 
 /// Returns the command that moves a task's start.
@@ -398,22 +398,24 @@ fn build_move_command(
 pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    propose_with_retry(api, (caller, &asked), task, (Call::Resume, false), task_reply, |zones, seen, now| {
-        let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
-            Ok(recurrence) => {
-                let mut due = Occurrences::new(&recurrence, &seen.calendars);
-                let next = run_time_on_resume(&due, now);
-                (next, missed_during_pause(&seen.status, &mut due, now))
-            }
-            // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
-            Err(_) => {
-                let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
-                (gave_up, None)
-            }
-        };
-        Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
-    })
-    .await
+    let reply =
+        propose_with_retry(api, (caller, &asked), task, (Call::Resume, false), task_reply, |zones, seen, now| {
+            let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
+                Ok(recurrence) => {
+                    let mut due = Occurrences::new(&recurrence, &seen.calendars);
+                    let next = run_time_on_resume(&due, now);
+                    (next, missed_during_pause(&seen.status, &mut due, now))
+                }
+                // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
+                Err(_) => {
+                    let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
+                    (gave_up, None)
+                }
+            };
+            Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
+        })
+        .await?;
+    Ok(complete_task_reply(api, caller, reply).await)
 }
 
 pub(super) async fn backfill(
@@ -449,5 +451,9 @@ pub(super) async fn backfill(
         let item = asked.to_proposal_item(compute(&zones, seen, now)?);
         apply_to_staged_tables(&mut StagedView::new(&view), now, vec![item])
     };
-    on_wire(&api.auth.effort.run(caller.principal, work).await??)
+    let mut reply = on_wire(&api.auth.effort.run(caller.principal, work).await??)?;
+    for planned in &mut reply.runs {
+        planned.run = None;
+    }
+    Ok(reply)
 }

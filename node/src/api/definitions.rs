@@ -48,7 +48,7 @@ pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRe
         })
         .await?;
     let warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
-    Ok(reads::adjust_reply_for_pause(api, TaskReply { warnings, ..reply }).await?)
+    Ok(reads::complete_task_reply(api, caller, TaskReply { warnings, ..reply }).await)
 }
 
 /// What the leader needs to know to settle a new definition.

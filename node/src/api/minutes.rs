@@ -18,7 +18,7 @@ use sched_core::minute::{LATENESS_BOUNDS_MS, MINUTE_MS, MinuteTotals, RETENTION_
 use sched_core::tables::{Key, Table, View, decode_record, keys};
 use sched_core::task::{NextRun, TaskStatus};
 use sched_core::{StorageFault, Timestamp};
-use sched_proto::v1::{self, ExpectedMinute, MinutesReply, MinutesRequest};
+use sched_proto::v1::{self, MinutesReply, MinutesRequest};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::Mutex;
@@ -76,7 +76,11 @@ pub(super) async fn list_minute_totals(
     Ok(MinutesReply {
         past,
         ahead: starts
-            .map(|(begins, starts)| ExpectedMinute { begins_unix_ms: begins.as_millis(), starts: *starts })
+            .map(|(begins, starts)| v1::Minute {
+                begins_unix_ms: begins.as_millis(),
+                expected: *starts,
+                ..Default::default()
+            })
             .collect(),
         estimated: ahead.estimated,
         late_ms_max: LATENESS_BOUNDS_MS.to_vec(),
@@ -100,6 +104,7 @@ fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result
 
 fn minute_to_wire(begins: Timestamp, minute: &MinuteTotals) -> v1::Minute {
     v1::Minute {
+        expected: 0,
         begins_unix_ms: begins.as_millis(),
         started: minute.started.to_vec(),
         finished: minute.finished,

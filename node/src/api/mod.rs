@@ -4,6 +4,7 @@ mod access;
 mod apply;
 mod apps;
 mod calendars;
+mod change_runs;
 mod changes;
 mod channels;
 mod check;

@@ -240,15 +240,16 @@ pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
     task
 }
 
-/// Corrects the next run time of a paused task in the reply to a change.
-pub(super) async fn adjust_reply_for_pause(api: &ApiContext, mut reply: TaskReply) -> Result<TaskReply, Status> {
-    // The task may be gone by now.
-    if let Ok(ahead) = load_next_occurrence(api, TaskId(reply.id)).await
-        && let Some(next) = ahead.after_pause
-    {
-        reply.next_run = Some(to_wire::next_run(next));
-    }
-    Ok(reply)
+/// Adds to the reply to a change what the state machine does not know or store: what a pause and calendars make of the next run, and the zone.
+pub(super) async fn complete_task_reply(api: &ApiContext, caller: &Caller, reply: TaskReply) -> TaskReply {
+    let (view, zones, access, id) = (api.replica.view(), api.zones.clone(), caller.access.clone(), TaskId(reply.id));
+    // The task was changed, even if it is gone by now.
+    let Ok(Ok(task)) = offload(move || read_task_with_next_occurrence(&view, &zones, &access, id)).await else {
+        return reply;
+    };
+    let TaskReply { state, warnings, dependents, .. } = reply;
+    let next_run = if task.pause.is_some() { task.next_run } else { reply.next_run };
+    TaskReply { state, next_run, warnings, dependents, ..TaskReply::from(&task) }
 }
 
 #[derive(Clone, Copy)]

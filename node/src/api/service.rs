@@ -1,8 +1,8 @@
 //! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
 
 use super::{
-    ApiContext, apply, apps, calendars, changes, channels, check, definitions, groups, lists, logs, members, minutes,
-    overview, problems, queues, reads, submit, task_lists, timeline, watch, workers,
+    ApiContext, apply, apps, calendars, change_runs, changes, channels, check, definitions, groups, lists, logs,
+    members, minutes, overview, problems, queues, reads, submit, task_lists, timeline, watch, workers,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
 use crate::shares::{Holder, Place, Pool};
@@ -63,7 +63,7 @@ pub(super) use serve;
 
 serve! {
     Scheduler for SchedulerApi {
-        submit(SubmitRequest) -> SubmitReply = submit::submit_one;
+        submit(SubmitRequest) -> TaskReply = submit::submit_one;
         submit_many(SubmitManyRequest) -> SubmitManyReply = submit::submit_many;
         dequeue(DequeueRequest) -> TaskReply = changes::dequeue;
         r#move(MoveRequest) -> TaskReply = changes::reschedule_task;
@@ -73,6 +73,7 @@ serve! {
         reset_clock(ResetClockRequest) -> ResetClockReply = changes::reset_clock;
         cancel(CancelRequest) -> RunReply = changes::cancel;
         cancel_all(CancelAllRequest) -> CancelAllReply = changes::cancel_all;
+        change_runs(ChangeRunsRequest) -> ChangeRunsReply = change_runs::change_runs;
         pause(PauseRequest) -> TaskReply = changes::pause;
         resume(ResumeRequest) -> TaskReply = changes::resume;
         backfill(BackfillRequest) -> BackfillReply = changes::backfill;

@@ -23,7 +23,7 @@ use sched_document::{Context, Document};
 use sched_proto::convert::{self, from_wire, to_wire};
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::v1::{
-    Failure, FailureKind, SubmitManyReply, SubmitManyRequest, SubmitReply, SubmitRequest, SubmitResult, action::Kind,
+    Failure, FailureKind, SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, action::Kind,
     schedule::Form, submit_result,
 };
 use std::sync::Arc;
@@ -39,11 +39,7 @@ enum AssignMode {
 }
 
 /// Submits one task.
-pub(super) async fn submit_one(
-    api: &ApiContext,
-    caller: &Caller,
-    request: SubmitRequest,
-) -> Result<SubmitReply, Status> {
+pub(super) async fn submit_one(api: &ApiContext, caller: &Caller, request: SubmitRequest) -> Result<TaskReply, Status> {
     match submit_batch(api, caller, vec![request], AssignMode::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(failure)) => Err(convert::status_from_failure(&failure)),
@@ -65,7 +61,7 @@ pub(super) async fn submit_many(
     Ok(SubmitManyReply { results: results.into_iter().map(to_submit_result).collect() })
 }
 
-fn to_submit_result(item: Result<SubmitReply, Failure>) -> SubmitResult {
+fn to_submit_result(item: Result<TaskReply, Failure>) -> SubmitResult {
     let result = match item {
         Ok(reply) => submit_result::Result::Accepted(reply),
         Err(failure) => submit_result::Result::Refused(failure),
@@ -79,7 +75,7 @@ async fn submit_batch(
     caller: &Caller,
     requests: Vec<SubmitRequest>,
     assign: AssignMode,
-) -> Vec<Result<SubmitReply, Failure>> {
+) -> Vec<Result<TaskReply, Failure>> {
     let count = requests.len();
     let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
     if let Err(full) = disk_guard::reject_if_disks_low(&api.leadership) {
@@ -140,7 +136,7 @@ async fn submit_batch(
         .into_iter()
         .map(|answer: Result<Vec<String>, Failure>| {
             let warnings = answer?;
-            to_submit_reply(api, results.next()).map(|reply| SubmitReply { warnings, ..reply })
+            to_submit_reply(api, results.next()).map(|reply| TaskReply { warnings, ..reply })
         })
         .collect();
     if !advised.is_empty() {
@@ -154,7 +150,7 @@ async fn add_advice(
     api: &ApiContext,
     caller: &Caller,
     positions: Vec<usize>,
-    replies: &mut [Result<SubmitReply, Failure>],
+    replies: &mut [Result<TaskReply, Failure>],
 ) {
     let tasks =
         positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
@@ -212,11 +208,11 @@ fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirem
 fn to_submit_reply(
     api: &ApiContext,
     result: Option<Result<Reply, sched_raft::ProposeError>>,
-) -> Result<SubmitReply, Failure> {
+) -> Result<TaskReply, Failure> {
     match result {
         Some(Ok(reply)) => {
             api.counters.submitted.add(1);
-            to_wire::submit_reply(&reply)
+            to_wire::task_reply(&reply)
                 .ok_or_else(|| convert::failure(FailureKind::Invalid, "the request key was used for another call"))
         }
         Some(Err(e)) => Err(status::to_failure(&e)),

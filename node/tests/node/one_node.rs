@@ -81,7 +81,7 @@ impl TestNode {
         self.call(v1::ListTasksRequest::default()).await.unwrap().tasks
     }
 
-    pub(crate) async fn submit(&self, spec: v1::TaskSpec) -> Result<v1::SubmitReply, Status> {
+    pub(crate) async fn submit(&self, spec: v1::TaskSpec) -> Result<v1::TaskReply, Status> {
         self.call(submit_request(spec)).await
     }
 

@@ -6,7 +6,6 @@ use crate::Node;
 use crate::checker::{Replica, StoredRun, StoredTask};
 use anyhow::{Context, Result};
 use sched_core::queue::JOB_LABEL;
-use sched_proto::v1::ledger_line::Fact;
 use sched_proto::{metadata, v1};
 use std::collections::BTreeMap;
 
@@ -67,12 +66,7 @@ async fn ledger(node: &Node, id: u64) -> Result<Vec<(i64, i64)>> {
     let by = Some(v1::task_ref::By::Id(id));
     let request = v1::GetTaskRequest { task: Some(v1::TaskRef { by }) };
     let reply = node.api().get_task(request).await?.into_inner();
-    let range = |line: v1::LedgerLine| match line.fact? {
-        Fact::Missed(missed) => Some((missed.first_unix_ms, missed.last_unix_ms)),
-        Fact::Skipped(skipped) => Some((skipped.scheduled_at_unix_ms, skipped.scheduled_at_unix_ms)),
-        Fact::Closed(closed) => Some((closed.first_unix_ms, closed.last_unix_ms)),
-        Fact::DrainFailed(_) | Fact::StaleReport(_) | Fact::Resolved(_) => None,
-    };
+    let range = |line: v1::LedgerLine| line.first_unix_ms.zip(line.last_unix_ms);
     Ok(reply.ledger.into_iter().filter_map(range).collect())
 }
 

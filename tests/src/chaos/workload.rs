@@ -218,7 +218,7 @@ impl Shared {
         Ok(())
     }
 
-    fn classify_reply(&self, reply: &Result<v1::SubmitReply, ClientError>) -> Answer {
+    fn classify_reply(&self, reply: &Result<v1::TaskReply, ClientError>) -> Answer {
         match reply {
             Ok(reply) => Answer::Accepted { task: reply.id, at_ms: self.clock.now_ms() },
             Err(error) if is_outcome_unknown(error) => Answer::Unknown,

@@ -4,7 +4,6 @@ use super::route::{HandlerResult, ParsedRequest, ResponseKind};
 use crate::problem::Problem;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
-use sched_proto::rpc::PagedRpc;
 use sched_proto::v1::FailureKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -27,9 +26,11 @@ pub(super) fn encoded_json_response(mut body: Vec<u8>) -> Response {
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// Adds the generation of an object as its `ETag`.
+/// Adds the generation of an object as its `ETag`. An object that is gone has none.
 pub(super) fn with_generation_etag(mut response: Response, generation: u64) -> Response {
-    if let Ok(tag) = HeaderValue::try_from(format!("\"{generation}\"")) {
+    if generation > 0
+        && let Ok(tag) = HeaderValue::try_from(format!("\"{generation}\""))
+    {
         response.headers_mut().insert(header::ETAG, tag);
     }
     response
@@ -44,20 +45,6 @@ pub(super) struct Page {
     pub(super) limit: u32,
     /// The `next_cursor` of the previous page
     pub(super) cursor: String,
-}
-
-impl Page {
-    /// Reads this page of a list, and answers with the view of each entry.
-    pub(super) async fn fetch_and_respond<R: PagedRpc, T: Serialize>(
-        self,
-        input: &ParsedRequest,
-        mut request: R,
-        view: fn(R::Item) -> T,
-    ) -> HandlerResult {
-        request.set_page(self.limit, self.cursor)?;
-        let (items, cursor) = R::split_page(input.call_grpc(request).await?);
-        page_response(input, items.into_iter().map(view), &cursor)
-    }
 }
 
 /// Answers with a page of documents, under the name that the route states. `cursor` is empty for the last one.

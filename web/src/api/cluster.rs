@@ -1,17 +1,13 @@
 //! Routes of the scheduler as a whole: nodes, workers, spool, settings and calendars.
 
-use super::access::DeletedObject;
-use super::answer::{Page, json_response, page_response, with_generation_etag};
-use super::route::{BodyKind, HandlerResult, NamespaceParameterUse, ParsedRequest, Route, parse_number, route};
+use super::call::call;
+use super::route::{BodyKind, ParsedRequest, Route, parse_number};
 use crate::problem::Problem;
 use sched_core::Rejection;
 use sched_core::text::truncate_for_message;
 use sched_document::request::{RequestScope, Time};
-use sched_document::view::{
-    CalendarSummary, CalendarView, ChangedCalendarView, ClearedSpoolView, ClockView, ClusterCheckView,
-    ForgottenWorkerView, NodeView, SchedulerState, SettingView, SpoolView, StatusView, WorkerDrainView, WorkerView,
-    format_instant, parse_epoch_day,
-};
+use sched_document::view::{ForgottenWorkerView, SchedulerState, WorkerDrainView};
+use sched_proto::show::parse_epoch_day;
 use sched_proto::v1::change_members_request::Change;
 use sched_proto::v1::{self, ReplaceMember};
 use schemars::JsonSchema;
@@ -20,95 +16,70 @@ use serde_json::Value;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/status" [Status] status => StatusView, "Describes the cluster, also without a quorum"),
-        route!(GET "/check" [Check] check_cluster_health => ClusterCheckView, "Checks for problems, and gives advice"),
-        route!(GET "/nodes" [Nodes] list_nodes => NodeView, "Lists the nodes").with_paged_response("nodes"),
-        route!(POST "/nodes/{node}/promote" [ChangeMembers] promote => NodeView, "Makes a node a voter")
-            .with_paged_response("nodes"),
-        route!(POST "/nodes/{node}/demote" [ChangeMembers] demote => NodeView, "Makes a voter a learner")
-            .with_paged_response("nodes"),
-        route!(POST "/nodes/{node}/replace" [ChangeMembers] replace_node(body: ReplaceNodeRequest) => NodeView,
+        call!(GET "/status" StatusRequest, "Describes the cluster, also without a quorum").document(),
+        call!(GET "/check" CheckRequest, "Checks for problems, and gives advice").document(),
+        call!(GET "/nodes" NodesRequest, "Lists the nodes").list("nodes", |reply| reply.nodes),
+        call!(POST "/nodes/{node}/promote" ChangeMembersRequest, "Makes a node a voter")
+            .request(|input| change_member(input, Change::Promote))
+            .list("nodes", |reply| reply.nodes),
+        call!(POST "/nodes/{node}/demote" ChangeMembersRequest, "Makes a voter a learner")
+            .request(|input| change_member(input, Change::Demote))
+            .list("nodes", |reply| reply.nodes),
+        call!(POST "/nodes/{node}/replace" ChangeMembersRequest,
             "Lets another node vote in place of this one, which leaves")
-        .with_paged_response("nodes"),
-        route!(DELETE "/nodes/{node}" [ChangeMembers] remove_node => NodeView, "Removes a node from the cluster for good")
-            .with_paged_response("nodes"),
-        route!(POST "/nodes/hand-over" [ChangeMembers] transfer_leadership(body: TransferLeadershipRequest) => NodeView,
-            "Transfers leadership to another node")
-        .with_paged_response("nodes"),
-        route!(GET "/workers" [Workers] list_workers(query: Page) => WorkerView, "Lists workers by name")
-            .with_paged_response("workers"),
-        route!(POST "/workers/{worker}/drain" [DrainWorker] drain(body: DrainWorkerBody) => WorkerDrainView,
-            "Stops assigning runs to a worker"),
-        route!(POST "/workers/{worker}/undrain" [UndrainWorker] undrain => WorkerDrainView,
-            "Assigns runs to a worker again"),
-        route!(DELETE "/workers/{worker}" [ForgetWorker] forget_worker => ForgottenWorkerView,
-            "Forgets a worker that is gone, so that tasks for each worker no longer wait for it"),
-        route!(GET "/spool" [ShowSpool] list_spool(query: Page) => SpoolView,
-            "Lists operations that are not in the queue yet")
-        .with_paged_response("operations"),
-        route!(DELETE "/spool" [ClearSpool] clear_spool => ClearedSpoolView, "Removes all operations from the spool"),
-        route!(POST "/scheduler/shutdown" [Shutdown] shutdown(body: Shutdown) => SchedulerState,
-            "Shuts the scheduler down: no task starts until it is started again"),
-        route!(POST "/scheduler/start" [Start] start_scheduler => SchedulerState, "Starts the scheduler again"),
-        route!(POST "/scheduler/reset-clock" [ResetClock] reset_clock => ClockView,
-            "Resets the cluster's time after a wrong clock has set it far ahead"),
-        route!(GET "/config" [GetConfig] get_config => SettingView, "Lists the settings of the cluster")
-            .with_paged_response("settings"),
-        route!(PATCH "/config" [SetConfig] set_config => SettingView,
-            "Changes settings; null returns one to its built-in value")
-        .with_body_kind(BodyKind::Settings)
-        .with_paged_response("settings"),
-        route!(GET "/calendars" [ListCalendars] list_calendars => CalendarSummary, "Lists the calendars of a namespace")
-            .with_namespace_parameter(NamespaceParameterUse::OfNames)
-            .with_paged_response("calendars"),
-        route!(GET "/calendars/{calendar}" [GetCalendar] get_calendar => CalendarView, "Reads a calendar")
-            .with_namespace_parameter(NamespaceParameterUse::OfNames),
-        route!(PUT "/calendars/{calendar}" [SetCalendar] set_calendar(body: Calendar) => ChangedCalendarView,
-            "Creates or replaces a calendar: times in which tasks do not run")
-        .with_namespace_parameter(NamespaceParameterUse::OfNames)
-        .with_preconditions(),
-        route!(DELETE "/calendars/{calendar}" [DeleteCalendar] delete_calendar => DeletedObject,
-            "Deletes a calendar that no task uses")
-        .with_namespace_parameter(NamespaceParameterUse::OfNames)
-        .with_preconditions(),
+        .body_struct(replace_node)
+        .list("nodes", |reply| reply.nodes),
+        call!(DELETE "/nodes/{node}" ChangeMembersRequest, "Removes a node from the cluster for good")
+            .request(|input| change_member(input, Change::Remove))
+            .list("nodes", |reply| reply.nodes),
+        call!(POST "/nodes/hand-over" ChangeMembersRequest, "Transfers leadership to another node")
+            .body_struct(transfer_leadership)
+            .list("nodes", |reply| reply.nodes),
+        call!(GET "/workers" WorkersRequest, "Lists workers by name").pages("workers"),
+        call!(POST "/workers/{worker}/drain" DrainWorkerRequest { worker: path, note: body },
+            "Stops assigning runs to a worker")
+        .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: true }),
+        call!(POST "/workers/{worker}/undrain" UndrainWorkerRequest { worker: path },
+            "Assigns runs to a worker again")
+        .view(|input, _| WorkerDrainView { worker: input.subject.clone(), drained: false }),
+        call!(DELETE "/workers/{worker}" ForgetWorkerRequest { worker: path },
+            "Forgets a worker that is gone, so that tasks for each worker no longer wait for it")
+        .view(|input, _| ForgottenWorkerView { worker: input.subject.clone() }),
+        call!(GET "/spool" ShowSpoolRequest, "Lists operations that are not in the queue yet").pages("operations"),
+        call!(DELETE "/spool" ClearSpoolRequest, "Removes all operations from the spool").document(),
+        call!(POST "/scheduler/shutdown" ShutdownRequest { message: body },
+            "Shuts the scheduler down: no task starts until it is started again")
+        .view(|_, _| SchedulerState { state: "SHUTDOWN" }),
+        call!(POST "/scheduler/start" StartRequest, "Starts the scheduler again")
+            .view(|_, _| SchedulerState { state: "RUNNING" }),
+        call!(POST "/scheduler/reset-clock" ResetClockRequest,
+            "Resets the cluster's time after a wrong clock has set it far ahead")
+        .document(),
+        call!(GET "/config" GetConfigRequest, "Lists the settings of the cluster")
+            .list("settings", |reply| reply.settings),
+        call!(PATCH "/config" SetConfigRequest, "Changes settings; null returns one to its built-in value")
+            .request(config_request)
+            .list("settings", |reply| reply.settings)
+            .with_body_kind(BodyKind::Settings),
+        call!(GET "/calendars" ListCalendarsRequest { namespace: namespace }, "Lists the calendars of a namespace")
+            .list("calendars", |reply| reply.calendars),
+        call!(GET "/calendars/{calendar}" GetCalendarRequest { name: path, namespace: namespace }, "Reads a calendar")
+            .versioned(|calendar| calendar.generation),
+        call!(PUT "/calendars/{calendar}" SetCalendarRequest {
+            name: path, namespace: namespace, generation: if_match
+        }, "Creates or replaces a calendar: times in which tasks do not run")
+        .body_struct(calendar_request)
+        .versioned(|calendar| calendar.generation),
+        call!(DELETE "/calendars/{calendar}" DeleteCalendarRequest {
+            name: path, namespace: namespace, generation: if_match
+        }, "Deletes a calendar that no task uses")
+        .deleted(),
     ]
 }
 
-async fn status(input: &ParsedRequest) -> HandlerResult {
-    let reply = input.call_grpc(v1::StatusRequest {}).await?;
-    Ok(json_response(&StatusView::new(reply)))
-}
-
-async fn check_cluster_health(input: &ParsedRequest) -> HandlerResult {
-    let reply = input.call_grpc(v1::CheckRequest::default()).await?;
-    Ok(json_response(&ClusterCheckView::new(reply)))
-}
-
-fn node_list_response(input: &ParsedRequest, reply: v1::NodesReply) -> HandlerResult {
-    page_response(input, reply.nodes.into_iter().map(NodeView::new), "")
-}
-
-async fn list_nodes(input: &ParsedRequest) -> HandlerResult {
-    let reply = input.call_grpc(v1::NodesRequest {}).await?;
-    node_list_response(input, reply)
-}
-
-async fn change_members(input: &ParsedRequest, change: Change) -> HandlerResult {
-    let request = v1::ChangeMembersRequest { change: Some(change) };
-    let reply = input.call_grpc(request).await?;
-    node_list_response(input, reply)
-}
-
-async fn promote(input: &ParsedRequest) -> HandlerResult {
-    change_members(input, Change::Promote(input.path_number("node")?)).await
-}
-
-async fn demote(input: &ParsedRequest) -> HandlerResult {
-    change_members(input, Change::Demote(input.path_number("node")?)).await
-}
-
-async fn remove_node(input: &ParsedRequest) -> HandlerResult {
-    change_members(input, Change::Remove(input.path_number("node")?)).await
+/// Returns the request for a change of the node in the path.
+fn change_member(input: &ParsedRequest, change: impl Fn(u64) -> Change) -> Result<v1::ChangeMembersRequest, Problem> {
+    Ok(v1::ChangeMembersRequest { change: Some(change(parse_number("node", &input.subject)?)) })
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -117,9 +88,9 @@ struct ReplaceNodeRequest {
     new: String,
 }
 
-async fn replace_node(input: &ParsedRequest, ReplaceNodeRequest { new }: ReplaceNodeRequest) -> HandlerResult {
-    let (old, new) = (input.path_number("node")?, parse_number("new", &new)?);
-    change_members(input, Change::Replace(ReplaceMember { old, new })).await
+fn replace_node(input: &ParsedRequest, body: ReplaceNodeRequest) -> Result<v1::ChangeMembersRequest, Problem> {
+    let new = parse_number("new", &body.new)?;
+    change_member(input, |old| Change::Replace(ReplaceMember { old, new }))
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -128,88 +99,12 @@ struct TransferLeadershipRequest {
     from: String,
 }
 
-async fn transfer_leadership(
-    input: &ParsedRequest,
-    TransferLeadershipRequest { from }: TransferLeadershipRequest,
-) -> HandlerResult {
-    let from = parse_number("from", &from)?;
-    change_members(input, Change::HandOver(v1::HandOver { from })).await
-}
-
-async fn list_workers(input: &ParsedRequest, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, v1::WorkersRequest::default(), WorkerView::new).await
-}
-
-#[derive(Deserialize, JsonSchema, Default)]
-#[serde(default)]
-struct DrainWorkerBody {
-    /// Free text
-    note: String,
-}
-
-async fn drain(input: &ParsedRequest, DrainWorkerBody { note }: DrainWorkerBody) -> HandlerResult {
-    let worker = input.path_param("worker").to_owned();
-    let request = v1::DrainWorkerRequest { request: None, worker: worker.clone(), note };
-    input.call_grpc(request).await?;
-    Ok(json_response(&WorkerDrainView { worker, drained: true }))
-}
-
-async fn undrain(input: &ParsedRequest) -> HandlerResult {
-    let worker = input.path_param("worker").to_owned();
-    let request = v1::UndrainWorkerRequest { request: None, worker: worker.clone() };
-    input.call_grpc(request).await?;
-    Ok(json_response(&WorkerDrainView { worker, drained: false }))
-}
-
-async fn forget_worker(input: &ParsedRequest) -> HandlerResult {
-    let worker = input.path_param("worker").to_owned();
-    let request = v1::ForgetWorkerRequest { request: None, worker: worker.clone() };
-    input.call_grpc(request).await?;
-    Ok(json_response(&ForgottenWorkerView { worker }))
-}
-
-async fn list_spool(input: &ParsedRequest, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, v1::ShowSpoolRequest::default(), SpoolView::new).await
-}
-
-async fn clear_spool(input: &ParsedRequest) -> HandlerResult {
-    let request = v1::ClearSpoolRequest { request: None };
-    let removed = input.call_grpc(request).await?.removed;
-    Ok(json_response(&ClearedSpoolView { removed }))
-}
-
-#[derive(Deserialize, JsonSchema, Default)]
-#[serde(default)]
-struct Shutdown {
-    /// Free text
-    message: String,
-}
-
-async fn shutdown(input: &ParsedRequest, Shutdown { message }: Shutdown) -> HandlerResult {
-    let request = v1::ShutdownRequest { request: None, message };
-    input.call_grpc(request).await?;
-    Ok(json_response(&SchedulerState { state: "SHUTDOWN" }))
-}
-
-async fn start_scheduler(input: &ParsedRequest) -> HandlerResult {
-    let request = v1::StartRequest { request: None };
-    input.call_grpc(request).await?;
-    Ok(json_response(&SchedulerState { state: "RUNNING" }))
-}
-
-async fn reset_clock(input: &ParsedRequest) -> HandlerResult {
-    let request = v1::ResetClockRequest { request: None };
-    let reply = input.call_grpc(request).await?;
-    Ok(json_response(&ClockView { now: format_instant(reply.now_unix_ms) }))
-}
-
-fn setting_list_response(input: &ParsedRequest, reply: v1::ConfigReply) -> HandlerResult {
-    page_response(input, reply.settings.into_iter().map(SettingView::from), "")
-}
-
-async fn get_config(input: &ParsedRequest) -> HandlerResult {
-    let reply = input.call_grpc(v1::GetConfigRequest {}).await?;
-    setting_list_response(input, reply)
+fn transfer_leadership(
+    _: &ParsedRequest,
+    body: TransferLeadershipRequest,
+) -> Result<v1::ChangeMembersRequest, Problem> {
+    let from = parse_number("from", &body.from)?;
+    Ok(v1::ChangeMembersRequest { change: Some(Change::HandOver(v1::HandOver { from })) })
 }
 
 /// Returns the texts of a setting's value.
@@ -229,8 +124,8 @@ fn setting_values(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
     texts.ok_or_else(|| problem().into())
 }
 
-/// Sets the settings of the body; `null` returns one to its built-in value.
-async fn set_config(input: &ParsedRequest) -> HandlerResult {
+/// Reads the settings of the body; `null` returns one to its built-in value.
+fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, Problem> {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
     for (key, value) in &input.fields {
         if value.is_null() {
@@ -239,27 +134,7 @@ async fn set_config(input: &ParsedRequest) -> HandlerResult {
             set.extend(setting_values(key, value)?.into_iter().map(|text| v1::Param::new(key, text)));
         }
     }
-    let request = v1::SetConfigRequest { request: None, set, unset };
-    let reply = input.call_grpc(request).await?;
-    setting_list_response(input, reply)
-}
-
-async fn list_calendars(input: &ParsedRequest) -> HandlerResult {
-    let namespace = input.namespace().to_owned();
-    let reply = input.call_grpc(v1::ListCalendarsRequest { namespace }).await?;
-    let calendars = reply.calendars.into_iter();
-    page_response(input, calendars.map(CalendarSummary::from), "")
-}
-
-async fn get_calendar(input: &ParsedRequest) -> HandlerResult {
-    let request = v1::GetCalendarRequest {
-        namespace: input.namespace().to_owned(),
-        name: input.path_param("calendar").to_owned(),
-    };
-    let reply = input.call_grpc(request).await?;
-    let generation = reply.generation;
-    let view = CalendarView::new(input.path_param("calendar"), reply);
-    Ok(with_generation_etag(json_response(&view), generation))
+    Ok(v1::SetConfigRequest { request: None, set, unset })
 }
 
 #[derive(Deserialize, JsonSchema, Default)]
@@ -342,29 +217,6 @@ impl Calendar {
     }
 }
 
-async fn set_calendar(input: &ParsedRequest, calendar: Calendar) -> HandlerResult {
-    let calendar = calendar.into_message(&input.request_scope())?;
-    let name = input.path_param("calendar").to_owned();
-    let request = v1::SetCalendarRequest {
-        request: None,
-        namespace: input.namespace().to_owned(),
-        name: name.clone(),
-        calendar: Some(calendar),
-        generation: input.condition.generation()?,
-    };
-    let reply = input.call_grpc(request).await?;
-    let generation = reply.generation;
-    Ok(with_generation_etag(json_response(&ChangedCalendarView::new(&name, reply)), generation))
-}
-
-async fn delete_calendar(input: &ParsedRequest) -> HandlerResult {
-    let name = input.path_param("calendar").to_owned();
-    let request = v1::DeleteCalendarRequest {
-        request: None,
-        namespace: input.namespace().to_owned(),
-        name: name.clone(),
-        generation: input.condition.generation()?,
-    };
-    input.call_grpc(request).await?;
-    Ok(json_response(&DeletedObject { deleted: name }))
+fn calendar_request(input: &ParsedRequest, calendar: Calendar) -> Result<v1::SetCalendarRequest, Problem> {
+    Ok(v1::SetCalendarRequest { calendar: Some(calendar.into_message(&input.request_scope())?), ..Default::default() })
 }

@@ -4,9 +4,8 @@ use crate::problem::Problem;
 use axum::http::{HeaderMap, HeaderValue};
 use rand::Rng as _;
 use sched_core::limits::REQUEST_TTL_MS;
-use sched_core::{Rejection, Timestamp, hash};
+use sched_core::{Rejection, Timestamp};
 use sched_proto::v1::{CallerKey, ClientKey, RequestKey, request_key};
-use std::fmt::Display;
 
 /// Header of requests and answers.
 pub(super) const IDEMPOTENCY_KEY: &str = "idempotency-key";
@@ -69,17 +68,6 @@ impl IdempotencyKey {
         };
         RequestKey { key: Some(key) }
     }
-
-    /// Returns the key for one of several steps of a request.
-    pub(super) fn for_step(&self, step: impl Display) -> Self {
-        match self {
-            Self::Given(key) => Self::Given(format!("{key}/{step}")),
-            Self::Made { expires_at, nonce } => Self::Made {
-                expires_at: *expires_at,
-                nonce: nonce.wrapping_add(hash::stable_hash(step.to_string().as_bytes()).into()),
-            },
-        }
-    }
 }
 
 /// Reads a key that a node has made for an earlier request.
@@ -103,8 +91,8 @@ mod tests {
         assert_ne!(first, IdempotencyKey::from_headers(&headers, now).unwrap());
         headers.insert(IDEMPOTENCY_KEY, first.to_header_value().unwrap());
         assert_eq!(IdempotencyKey::from_headers(&headers, now.plus_millis(5_000)).unwrap(), first);
-        assert_eq!(first.for_step("42:1").to_request_key(""), first.for_step("42:1").to_request_key(""));
-        assert_ne!(first.for_step("42:1").to_request_key(""), first.for_step("42:2").to_request_key(""));
+        assert_eq!(first.to_request_key("").for_step("42:1"), first.to_request_key("").for_step("42:1"));
+        assert_ne!(first.to_request_key("").for_step("42:1"), first.to_request_key("").for_step("42:2"));
     }
 
     #[test]

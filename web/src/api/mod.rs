@@ -1,11 +1,12 @@
 //! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
 //!
-//! [`table`] lists all routes. A handler converts a request to a message, makes a call, and answers with a view. Requests and
-//! views are those of the crate `sched-document`, which the command line uses, too.
+//! [`table`] lists all routes. Most are rows that [`mod@call`] serves; the others have a handler. A reply is its own JSON, as on the
+//! command line.
 
 mod access;
 mod alerts;
 mod answer;
+mod call;
 mod cluster;
 mod key;
 mod openapi;

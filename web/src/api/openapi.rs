@@ -184,7 +184,8 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Va
     let (kind, schema) = match route.output {
         ResponseKind::Text(kind) => (kind, json!({ "type": "string" })),
         ResponseKind::One(schema) if matches!(route.body, BodyKind::Tasks) => {
-            let results = json!({ "type": "array", "items": { "anyOf": [schema(generator), problem] } });
+            let result = json!({ "anyOf": [schema(generator), problem] });
+            let results = json!({ "type": "array", "items": result, "description": "One for each task, in order" });
             let batch = json!({ "type": "object", "properties": { "results": results }, "required": ["results"] });
             ("application/json", batch)
         }
@@ -194,8 +195,8 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Va
             let page = json!({
                 "type": "object",
                 "properties": {
-                    (name): { "type": "array", "items": items },
-                    "next_cursor": { "type": ["string", "null"] },
+                    (name): { "type": "array", "items": items, "description": "The entries of this page" },
+                    "next_cursor": { "type": ["string", "null"], "description": "The `cursor` of the next page" },
                 },
                 "required": [name, "next_cursor"],
             });
@@ -251,6 +252,26 @@ mod tests {
         let all = build_document();
         check(&all, &all);
         assert!(all.pointer("/components/schemas/TaskDocument/properties/policy").is_some());
+    }
+
+    #[test]
+    fn every_property_has_a_description() {
+        fn find_undescribed(value: &Value, place: &str, found: &mut Vec<String>) {
+            for (name, property) in value["properties"].as_object().into_iter().flatten() {
+                if property["description"].as_str().is_none_or(str::is_empty) {
+                    found.push(format!("{place}: {name}"));
+                }
+            }
+            for (name, inner) in value.as_object().into_iter().flatten() {
+                find_undescribed(inner, &format!("{place}/{name}"), found);
+            }
+            for item in value.as_array().into_iter().flatten() {
+                find_undescribed(item, place, found);
+            }
+        }
+        let mut found = Vec::new();
+        find_undescribed(&build_document(), "", &mut found);
+        assert!(found.is_empty(), "write a comment above each of these fields: {found:#?}");
     }
 
     /// `UPDATE_GOLDEN=1` rewrites the file; read the diff.

@@ -1,7 +1,6 @@
 //! The output of a run, as text.
 
 use super::route::{HandlerResult, ParsedRequest, Route, route};
-use super::runs::run_id_from_path;
 use crate::problem::Problem;
 use axum::body::Body;
 use axum::http::{HeaderValue, header};
@@ -41,7 +40,7 @@ struct OutputQuery {
 /// Sends the output as it comes. After an error in the middle, the response is cut off, so that it does not look complete.
 async fn stream_run_output(input: &ParsedRequest, logs: OutputQuery) -> HandlerResult {
     let request = LogsRequest {
-        run: Some(run_id_from_path(input)?),
+        run: Some(input.path_run()?),
         attempt: logs.attempt,
         offset: logs.from,
         follow: logs.follow,

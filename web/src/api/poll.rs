@@ -13,11 +13,11 @@ use sched_core::task::DeliveryGuarantee;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, Timestamp};
 use sched_document::request::Duration;
-use sched_document::view::decode_result;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{
     PROTOCOL_VERSION, WireError, attempt_from_wire, attempt_to_wire, job_from_wire, journal_id_to_wire,
 };
+use sched_proto::show::decode_result;
 use sched_proto::v1::FailureKind;
 use sched_proto::worker as pb;
 use schemars::JsonSchema;
@@ -69,6 +69,7 @@ struct Poll {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct RunningAttempt {
+    /// Run and token, as in `start`.
     #[schemars(with = "String")]
     attempt: AttemptName,
     /// Percent done.
@@ -84,8 +85,10 @@ struct RunningAttempt {
 #[derive(Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 struct EndedAttempt {
+    /// Run and token, as in `start`.
     #[schemars(with = "String")]
     attempt: AttemptName,
+    /// How it ended.
     outcome: Outcome,
     /// Explanation for people.
     reason: Option<Text>,
@@ -174,10 +177,12 @@ struct AttemptToStart {
     attempt: String,
     /// The same for all attempts.
     run: String,
+    /// Namespace of the task.
     namespace: String,
     /// Name of the task.
     #[serde(skip_serializing_if = "Option::is_none")]
     name: Option<String>,
+    /// The queue that it comes from.
     queue: String,
     /// A payload that is JSON.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -192,6 +197,7 @@ struct AttemptToStart {
     try_number: u32,
     /// When the run was to start, in milliseconds since 1970.
     scheduled_at_ms: i64,
+    /// Longest time that it may run.
     #[serde(skip_serializing_if = "Option::is_none")]
     time_limit_ms: Option<u64>,
     /// Longest time without progress.
@@ -203,6 +209,7 @@ struct AttemptToStart {
     /// Time without contact after which the worker kills it.
     #[serde(skip_serializing_if = "Option::is_none")]
     kill_after_ms: Option<u64>,
+    /// Values of the task's parameters.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     params: BTreeMap<String, String>,
     /// Results of the runs that it follows or needs, by task name.

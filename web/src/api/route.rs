@@ -14,14 +14,16 @@ use http_body_util::LengthLimitError;
 use parking_lot::Mutex;
 use sched_core::access::Principal;
 use sched_core::call::Call;
-use sched_core::ids::TaskRef;
+use sched_core::ids::{RunId, TaskRef};
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, Timestamp};
 use sched_document::Document;
 use sched_document::request::RequestScope;
+use sched_proto::convert::to_wire;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::metadata::LEADER_ADDRESS_KEY;
 use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
+use sched_proto::v1;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
@@ -39,7 +41,7 @@ const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, Problem>;
 /// Answers a request whose parameters and body were read.
-type Handler = fn(ParsedRequest) -> BoxFuture<'static, HandlerResult>;
+type Handler = Box<dyn Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync>;
 /// Returns the schema of a body.
 type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
@@ -47,9 +49,10 @@ type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 /// the type of its answer, and a summary.
 macro_rules! route {
     ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $answer:ty, $summary:literal) => {
-        Route::new::<$answer>(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary, |input| {
-            Box::pin(async move { $handler(&input $($(, input.$place::<$request>()?)+)?).await })
-        })$($(.$place::<$request>())+)?
+        Route::new(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary)
+            .with_handler::<$answer>(|input| {
+                Box::pin(async move { $handler(&input $($(, input.$place::<$request>()?)+)?).await })
+            })$($(.$place::<$request>())+)?
     };
 }
 pub(super) use route;
@@ -67,7 +70,6 @@ pub(super) enum NamespaceParameterUse {
 }
 
 /// A route: the router, OpenAPI and the errors about wrong requests come from it.
-#[derive(Clone)]
 pub(super) struct Route {
     pub(super) method: Method,
     /// Below `/v1`.
@@ -121,15 +123,9 @@ fn generate_schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> schemars::
 }
 
 impl Route {
-    /// Describes a route without parameters and body, which answers with a document.
-    pub(super) fn new<T: JsonSchema>(
-        method: Method,
-        path: &'static str,
-        calls: &'static [Call],
-        summary: &'static str,
-        handler: Handler,
-    ) -> Self {
-        Self {
+    /// Describes a route without parameters and body. A task in its path brings the parameter `namespace`.
+    pub(super) fn new(method: Method, path: &'static str, calls: &'static [Call], summary: &'static str) -> Self {
+        let route = Self {
             method,
             path,
             calls,
@@ -138,9 +134,18 @@ impl Route {
             fields: Schema::default(),
             body: BodyKind::Nothing,
             compares: false,
-            output: ResponseKind::One(generate_schema::<T>),
-            handler,
-        }
+            output: ResponseKind::One(generate_schema::<()>),
+            handler: Box::new(|_| Box::pin(async { Ok(StatusCode::NOT_IMPLEMENTED.into_response()) })),
+        };
+        if path.contains("{task}") { route.with_namespace_parameter(NamespaceParameterUse::OfNames) } else { route }
+    }
+
+    /// Sets the handler, which responds with a document of the type `T`.
+    pub(super) fn with_handler<T: JsonSchema>(
+        self,
+        handler: impl Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync + 'static,
+    ) -> Self {
+        Self { handler: Box::new(handler), output: ResponseKind::One(generate_schema::<T>), ..self }
     }
 
     /// Adds the fields of a request struct as parameters of the query, unless the path has them.
@@ -250,13 +255,12 @@ impl Route {
         let access = node.authenticate(&parts, self.calls).await?;
         let path = RawPathParams::from_request_parts(&mut parts, &()).await;
         let path = path.map_err(|error| Problem::malformed("path", error.to_string()))?;
-        let path = path.iter().map(|(name, text)| (name.to_owned(), text.to_owned()));
-        let path = path.collect();
+        let subject = path.iter().next().map(|(_, text)| text.to_owned()).unwrap_or_default();
         let query = self.query.read_query(parts.uri.query().unwrap_or_default())?;
         let condition = Precondition::from_request(&parts, self.compares)?;
         let mut input = ParsedRequest {
             node: node.clone(),
-            path,
+            subject,
             route: self,
             query,
             fields: Map::new(),
@@ -428,9 +432,10 @@ impl Precondition {
 pub(super) struct ParsedRequest {
     pub(super) node: Arc<dyn Backend>,
     pub(super) parts: Parts,
-    path: Vec<(String, String)>,
+    /// The parameter of the path, such as the name of a task; empty if there is none. No route has two.
+    pub(super) subject: String,
     pub(super) route: &'static Route,
-    query: Map<String, Value>,
+    pub(super) query: Map<String, Value>,
     /// The body, if it is a JSON object.
     pub(super) fields: Map<String, Value>,
     documents: Mutex<Vec<Document>>,
@@ -515,15 +520,15 @@ impl ParsedRequest {
         Ok(stub.stream(tonic::Request::new(request)).await?.into_inner())
     }
 
-    /// Returns a part of the path.
-    pub(super) fn path_param(&self, name: &str) -> &str {
-        let found = self.path.iter().find(|(own, _)| own == name);
-        found.map_or("", |(_, text)| text.as_str())
+    /// Returns the task of the path, as a message has it.
+    pub(super) fn path_task(&self) -> v1::TaskRef {
+        to_wire::task_ref(&self.task_ref_from_path())
     }
 
-    /// Returns a number in the path.
-    pub(super) fn path_number(&self, name: &str) -> Result<u64, Problem> {
-        parse_number(name, self.path_param(name))
+    /// Returns the run of the path, for example `42:3`.
+    pub(super) fn path_run(&self) -> Result<v1::RunId, Problem> {
+        let run = self.subject.parse::<RunId>();
+        run.map(to_wire::run_id).map_err(|error| Rejection::invalid("run", error.to_string()).into())
     }
 
     /// Returns the namespace of names, which is `default` unless the query has another.
@@ -538,7 +543,7 @@ impl ParsedRequest {
 
     /// Returns the task of the path: digits are an id, everything else is a name.
     pub(super) fn task_ref_from_path(&self) -> TaskRef {
-        TaskRef::parse(self.path_param("task"), self.namespace())
+        TaskRef::parse(&self.subject, self.namespace())
     }
 }
 

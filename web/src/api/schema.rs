@@ -8,6 +8,7 @@ use schemars::generate::SchemaSettings;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 use serde_path_to_error::Segment;
+use std::collections::BTreeMap;
 
 /// The fields of request structs.
 #[derive(Clone, Default, Debug)]
@@ -20,14 +21,20 @@ pub(super) struct Schema {
 impl Schema {
     /// Adds the fields of a struct.
     pub(super) fn add<T: JsonSchema>(&mut self) {
-        let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
-        let schema = T::json_schema(&mut settings.into_generator()).to_value();
+        let schema = inline_schema::<T>();
         for (name, field) in schema["properties"].as_object().into_iter().flatten() {
             let known = self.fields.insert(name.clone(), normalize_field_schema(field.clone()));
             debug_assert!(known.is_none(), "two fields are named {name}");
         }
         let required = schema["required"].as_array().into_iter().flatten();
         self.required.extend(required.filter_map(Value::as_str).map(str::to_owned));
+    }
+
+    /// Adds one field.
+    pub(super) fn add_field<T: JsonSchema>(&mut self, name: &str, help: &str) {
+        let mut field = normalize_field_schema(inline_schema::<T>());
+        field["description"] = help.into();
+        self.fields.insert(name.to_owned(), field);
     }
 
     /// Returns the values of a query, with the types of their fields.
@@ -90,6 +97,16 @@ impl Schema {
         })
     }
 
+    /// Takes one field from checked values. An absent one has its default.
+    pub(super) fn deserialize_field<T: DeserializeOwned + Default>(
+        &self,
+        values: &Map<String, Value>,
+        name: &str,
+    ) -> Result<T, Problem> {
+        let alone = Map::from_iter(values.get(name).map(|value| (name.to_owned(), value.clone())));
+        Ok(self.deserialize::<BTreeMap<String, T>>(&alone)?.remove(name).unwrap_or_default())
+    }
+
     fn field(&self, name: &str) -> Result<&Value, Problem> {
         self.fields.get(name).ok_or_else(|| {
             let name = truncate_for_message(name);
@@ -102,6 +119,11 @@ impl Schema {
             Problem::malformed(&name, detail)
         })
     }
+}
+
+fn inline_schema<T: JsonSchema>() -> Value {
+    let settings = SchemaSettings::draft2020_12().with(|settings| settings.inline_subschemas = true);
+    T::json_schema(&mut settings.into_generator()).to_value()
 }
 
 /// Removes `null` and the default from a field's schema, and states the maximum of a number.

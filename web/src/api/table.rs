@@ -70,6 +70,13 @@ mod tests {
     }
 
     #[test]
+    fn no_path_has_two_parameters() {
+        for route in routes() {
+            assert!(route.path.matches('{').count() <= 1, "{}", route.path);
+        }
+    }
+
+    #[test]
     fn each_parameter_has_a_help_text() {
         for route in routes() {
             for (name, field) in route.query.fields.iter().chain(&route.fields.fields) {

@@ -1,10 +1,11 @@
 //! Routes for future occurrences.
 
 use super::answer::{Page, page_response};
+use super::call::call;
 use super::route::{HandlerResult, NamespaceParameterUse, ParsedRequest, Route, route};
+use crate::problem::Problem;
 use sched_document::request::{InstantOrAge, Label, Time};
-use sched_document::view::{ConcurrencyGroupView, MinuteTotalsView, UpcomingView};
-use sched_proto::v1::{ListGroupsRequest, MinutesRequest, TimelineRequest};
+use sched_proto::v1::{self, MinutesRequest, TimelineRequest};
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -13,15 +14,14 @@ const DEFAULT_RANGE_MS: i64 = 86_400_000;
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/minutes" [Minutes] list_minute_totals(query: MinuteTotalsQuery) => MinuteTotalsView,
-            "Lists the totals and expected starts of each minute; at most 14 days")
-        .with_paged_response("minutes"),
-        route!(GET "/upcoming" [Timeline] list_upcoming_starts(query: UpcomingQuery, query: Page) => UpcomingView,
+        call!(GET "/minutes" MinutesRequest, "Lists the totals and expected starts of each minute; at most 14 days")
+            .query_struct(minutes_request)
+            .list("minutes", |reply| [reply.past, reply.ahead].concat()),
+        route!(GET "/upcoming" [Timeline] list_upcoming_starts(query: UpcomingQuery, query: Page) => v1::TimelineTask,
             "Lists upcoming runs within a range of time; at most 14 days")
         .with_namespace_parameter(NamespaceParameterUse::Filter)
         .with_paged_response("tasks"),
-        route!(GET "/groups" [ListGroups] list_concurrency_groups(query: Page) => ConcurrencyGroupView, "Lists groups whose capacity is in use")
-            .with_paged_response("groups"),
+        call!(GET "/groups" ListGroupsRequest, "Lists groups whose capacity is in use").pages("groups"),
     ]
 }
 
@@ -64,11 +64,7 @@ async fn list_upcoming_starts(
     };
     let mut reply = input.call_grpc(request).await?;
     reply.tasks.sort_by_key(|task| task.ahead_unix_ms.first().copied());
-    page_response(input, reply.tasks.into_iter().map(UpcomingView::from), &reply.cursor)
-}
-
-async fn list_concurrency_groups(input: &ParsedRequest, page: Page) -> HandlerResult {
-    page.fetch_and_respond(input, ListGroupsRequest::default(), ConcurrencyGroupView::from).await
+    page_response(input, reply.tasks, &reply.cursor)
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -79,16 +75,12 @@ struct MinuteTotalsQuery {
     to: Option<Time>,
 }
 
-/// Returns the totals and expected starts of each minute of a range. The default range is the last day and the next one.
-async fn list_minute_totals(input: &ParsedRequest, range: MinuteTotalsQuery) -> HandlerResult {
+fn minutes_request(input: &ParsedRequest, range: MinuteTotalsQuery) -> Result<MinutesRequest, Problem> {
     let now = input.now.as_millis();
     let scope = input.request_scope();
-    let request = MinutesRequest {
+    Ok(MinutesRequest {
         from_unix_ms: InstantOrAge::optional_unix_ms(&range.from, "from", &scope)?
             .unwrap_or(now.saturating_sub(DEFAULT_RANGE_MS)),
         to_unix_ms: Time::optional_unix_ms(&range.to, "to", &scope)?.unwrap_or(now.saturating_add(DEFAULT_RANGE_MS)),
-    };
-    let reply = input.call_grpc(request).await?;
-    let past = reply.past.into_iter().map(MinuteTotalsView::from);
-    page_response(input, past.chain(reply.ahead.into_iter().map(MinuteTotalsView::from)), "")
+    })
 }

@@ -9,10 +9,11 @@ use axum::http::{HeaderValue, header};
 use axum::response::IntoResponse;
 use futures::StreamExt;
 use sched_document::request::Label;
-use sched_document::view::EventView;
+use sched_proto::v1::watch_event::Event;
 use sched_proto::v1::{WatchEvent, WatchKind, WatchRequest};
 use schemars::JsonSchema;
 use serde::Deserialize;
+use serde_json::to_string;
 
 const LAST_EVENT_ID: &str = "last-event-id";
 /// Asks reverse proxies not to buffer events.
@@ -22,7 +23,7 @@ const RESUME_POINT_EVENT: &str = "bookmark";
 
 pub(super) fn routes() -> Vec<Route> {
     vec![
-        route!(GET "/watch" [Watch] watch(query: WatchQuery) => EventView,
+        route!(GET "/watch" [Watch] watch(query: WatchQuery) => String,
             "Sends changes of tasks and runs as they happen")
         .with_namespace_parameter(NamespaceParameterUse::OfTasks)
         .with_text_response("text/event-stream"),
@@ -75,20 +76,22 @@ async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
 fn encode_event(event: WatchEvent) -> Bytes {
     let id = event.id;
     let (name, data) = match event.event {
-        None => (RESUME_POINT_EVENT, "{}".to_owned()),
-        Some(event) => {
-            let (name, data) = EventView::new(event);
-            // Documents have only texts as keys, so they can always be written.
-            (name, serde_json::to_string(&data).unwrap_or_default())
-        }
+        None => (RESUME_POINT_EVENT, Ok("{}".to_owned())),
+        Some(Event::Task(task)) => ("task", to_string(&task)),
+        Some(Event::Run(run)) => ("run", to_string(&run)),
+        Some(Event::Missed(missed)) => ("missed", to_string(&missed)),
+        Some(Event::Gone(gone)) => ("gone", to_string(&gone)),
+        Some(Event::Reset(_)) => ("reset", Ok("{}".to_owned())),
     };
+    // Documents have only strings as keys, so they can always be written.
+    let data = data.unwrap_or_default();
     format!("event: {name}\ndata: {data}\nid: {id}\n\n").into()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_proto::v1::{WatchGone, WatchReset, watch_event::Event};
+    use sched_proto::v1::{WatchGone, WatchReset};
 
     #[test]
     fn events_have_data_and_end_with_their_id() {

@@ -1,7 +1,7 @@
 //! Actions: each form is posted here, and redirected back to its page.
 //!
 //! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or `all pause` for everything that the page's
-//! filter finds. Each item is a call of its own under a key of its own. So a form that arrives twice, or again after an unknown outcome,
+//! filter finds. Each item is changed under a key of its own. So a form that arrives twice, or again after an unknown outcome,
 //! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
 
 use super::fields::Fields;
@@ -20,10 +20,10 @@ use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
 use futures::{StreamExt, stream};
-use sched_document::view::format_run_id;
 use sched_proto::convert::is_retryable;
 use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::v1;
+use sched_proto::show::format_run_id;
+use sched_proto::v1::{self, Resolution, RunChange};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -49,11 +49,7 @@ enum ActionKind {
     Move,
     Backfill,
     History,
-    Retry,
-    Cancel,
-    Failed,
-    Finished,
-    Again,
+    Runs(RunChange, Resolution),
     Drain,
     Undrain,
     Start,
@@ -98,17 +94,17 @@ const ACTION_SPECS: [ActionSpec; 20] = [
         "without its history",
         Some(("Delete the history of", "All ended runs with their output, and the ledger lines, are deleted.")),
     ),
-    (ActionKind::Retry, "retry", Run, "retried", None),
+    (ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry", Run, "retried", None),
     (
-        ActionKind::Cancel,
+        ActionKind::Runs(RunChange::Cancel, Resolution::Unspecified),
         "cancel",
         Run,
         "cancelled",
         Some(("Cancel", "All processes are ended. Later starts stay as planned.")),
     ),
-    (ActionKind::Failed, "failed", Run, "marked as failed", None),
-    (ActionKind::Finished, "finished", Run, "marked as finished", None),
-    (ActionKind::Again, "again", Run, "started again", None),
+    (ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed", None),
+    (ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished", None),
+    (ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again", None),
     (ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed", None),
     (ActionKind::RetryQueue, "retry-queue", Queue, "retried", None),
     (
@@ -186,7 +182,13 @@ async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response
     if let Some(question) = action.confirmation_question() {
         return show_confirmation(visit, &action, question, &back).await;
     }
-    let outcome = action.execute(visit).await;
+    let outcome = match action.entry.0 {
+        ActionKind::Runs(change, resolution) => match action.change_runs(visit, change, resolution).await {
+            Ok(outcome) => outcome,
+            Err(problem) => return Ok(visit.redirect(&back, false, &problem.failure.message)),
+        },
+        _ => action.execute(visit).await,
+    };
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
         let anchor = match action.items.as_slice() {
             // The row that the button was in.
@@ -253,6 +255,34 @@ impl Action {
         self.entry.4.filter(|_| !is_sure)
     }
 
+    /// Changes all runs in one call.
+    async fn change_runs(
+        &self,
+        visit: &PageRequest,
+        change: RunChange,
+        resolution: Resolution,
+    ) -> Result<Outcome, Problem> {
+        let (_, name, _, done, _) = self.entry;
+        let request = v1::ChangeRunsRequest {
+            request: self.key.step_request_key(name),
+            change: change.into(),
+            resolution: resolution.into(),
+            runs: self.items.iter().map(|item| parse_run_id(item)).collect::<Result<_, _>>()?,
+            filter: None,
+        };
+        let call = || async { visit.grpc_client().change_runs(request.clone()).await };
+        let reply = retry_until(self.until, call).await?.into_inner();
+        let skipped = |v1::RejectedRun { run, failure }| {
+            (format_run_id(run.unwrap_or_default()), failure.unwrap_or_default().message)
+        };
+        Ok(Outcome {
+            done: reply.changed.len() as u64,
+            last: reply.changed.last().map(|run| format!("{}: {done}.", format_run_id(*run))).unwrap_or_default(),
+            skipped: reply.rejected.into_iter().map(skipped).collect(),
+        })
+    }
+
+    /// Makes a call for each item.
     async fn execute(&self, visit: &PageRequest) -> Outcome {
         let one = |item: String| async move {
             // The key makes sure that it happens once.
@@ -346,27 +376,7 @@ impl Action {
                 let deleted = scheduler.delete_history(call).await?.into_inner();
                 return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
             }
-            ActionKind::Retry => {
-                let run = Some(parse_run_id(item)?);
-                scheduler.retry(v1::RetryRequest { request, run }).await?;
-                None
-            }
-            ActionKind::Cancel => {
-                let run = Some(parse_run_id(item)?);
-                scheduler.cancel(v1::CancelRequest { request, run }).await?;
-                None
-            }
-            ActionKind::Failed | ActionKind::Finished | ActionKind::Again => {
-                let resolution = match verb {
-                    ActionKind::Failed => v1::Resolution::Failed,
-                    ActionKind::Finished => v1::Resolution::Finished,
-                    _ => v1::Resolution::Retry,
-                };
-                let call =
-                    v1::ResolveRequest { request, run: Some(parse_run_id(item)?), resolution: resolution.into() };
-                scheduler.resolve(call).await?;
-                None
-            }
+            ActionKind::Runs(..) => return Err(Problem::malformed("do", "Runs are changed together.")),
             ActionKind::Dismiss => {
                 let (namespace, id) = split_namespace(item);
                 scheduler.dismiss_problem(v1::DismissProblemRequest { request, namespace, id }).await?;

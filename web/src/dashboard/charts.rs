@@ -135,7 +135,7 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     add_gaps(&mut bars, next, clock.now.min(range.to).saturating_sub(2 * MINUTE_MS));
     for minute in &reply.ahead {
         if let Some(bar) = place(minute.begins_unix_ms).and_then(|place| bars.get_mut(place)) {
-            bar.expected += minute.starts;
+            bar.expected += minute.expected;
         }
     }
     let most = bars.iter().map(|bar| bar.started.max(bar.failed).max(bar.expected)).max();
@@ -406,7 +406,7 @@ mod tests {
         };
         let reply = v1::MinutesReply {
             past: vec![minute(10, 4, 0), minute(11, 0, 0), minute(14, 2, 1)],
-            ahead: vec![v1::ExpectedMinute { begins_unix_ms: 20 * MINUTE_MS, starts: 8 }],
+            ahead: vec![v1::Minute { begins_unix_ms: 20 * MINUTE_MS, expected: 8, ..Default::default() }],
             ..v1::MinutesReply::default()
         };
         let range = Range { from: 0, to: HOUR };

@@ -389,7 +389,7 @@ async fn describe_crowded_minute(visit: &PageRequest, times: &[i64]) -> Option<S
     let at = times.first().filter(|at| **at < visit.clock.now + DAY_MS && visit.is_allowed(Call::Minutes))?;
     let from = at - at.rem_euclid(MINUTE_MS);
     let reply = fetch_minutes(visit, from, from + MINUTE_MS).await.ok()?;
-    let starts: u64 = reply.ahead.iter().map(|minute| minute.starts).sum();
+    let starts: u64 = reply.ahead.iter().map(|minute| minute.expected).sum();
     let estimated = if reply.estimated { " (estimated)" } else { "" };
     (starts >= CROWDED_STARTS_MIN)
         .then(|| format!("The minute of the first start has {} already{estimated}.", format_count(starts, "start")))

@@ -11,7 +11,7 @@ use sched_core::queue::display_name;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_core::text::strip_escape_sequences;
-use sched_document::view::{State, decode_task_spec, format_run_id};
+use sched_proto::show::{State, decode_task_spec, format_run_id};
 use sched_proto::v1::{self, RunState, TaskState, next_run::Next};
 
 /// Class of states that need attention.

@@ -4,7 +4,7 @@ use super::items::task_ref_by_id;
 use super::visit::PageRequest;
 use crate::problem::Problem;
 use futures::future::join_all;
-use sched_proto::v1::{self, TaskOrder, ledger_line::Fact};
+use sched_proto::v1::{self, TaskOrder};
 
 const DAY_MS: i64 = 86_400_000;
 /// Tasks that are read of each list.
@@ -46,9 +46,11 @@ async fn fetch_tasks(visit: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Ta
 async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
     let request = v1::GetTaskRequest { task: task_ref_by_id(task.id) };
     let ledger = visit.read_local(request).await?.ledger;
-    let line = ledger.into_iter().find_map(|line| match line.fact {
-        Some(Fact::Missed(line)) => Some(line),
-        _ => None,
+    let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed).map(|line| v1::LedgerMissed {
+        first_unix_ms: line.first_unix_ms(),
+        last_unix_ms: line.last_unix_ms(),
+        count: line.count,
+        reason: line.reason,
     });
     Ok(line.filter(|starts| starts.reason.starts_with("paused")).map(|starts| MissedStarts {
         task,

@@ -13,7 +13,7 @@ use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::problem::ProblemKind;
 use sched_core::text::shortened_to;
 use sched_core::time::rewrite_instants;
-use sched_document::view::format_run_id;
+use sched_proto::show::format_run_id;
 use sched_proto::v1;
 
 /// Rows of each section that are shown before the viewer asks for all.
@@ -268,8 +268,8 @@ async fn draw_day_charts(visit: &PageRequest) -> Result<Option<(String, String, 
     let reply = fetch_minutes(visit, minute - DAY_MS, minute + DAY_MS).await?;
     let range = |from, to| Range { from, to };
     let (past, ahead) = (reply.past, reply.ahead);
-    let peak = ahead.iter().map(|minute| (minute.starts, minute.begins_unix_ms)).max();
-    let all: u64 = ahead.iter().map(|minute| minute.starts).sum();
+    let peak = ahead.iter().map(|minute| (minute.expected, minute.begins_unix_ms)).max();
+    let all: u64 = ahead.iter().map(|minute| minute.expected).sum();
     let estimated = if reply.estimated { ", estimated" } else { "" };
     let ahead_note = match peak {
         None => "no starts".to_owned(),

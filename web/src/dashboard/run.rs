@@ -12,7 +12,7 @@ use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_document::view::{format_memory, format_run_id};
+use sched_proto::show::{format_memory, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 

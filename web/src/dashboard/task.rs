@@ -15,12 +15,12 @@ use sched_core::ids::TaskRef;
 use sched_core::task::{catch_panic, compile_schedule};
 use sched_core::text::mask_passwords;
 use sched_core::text::strip_escape_sequences;
-use sched_document::view::{State, decode_task_spec, format_action, format_run_id};
 use sched_document::{Document, name, yaml};
 use sched_proto::action::Action;
 use sched_proto::convert::to_wire;
+use sched_proto::show::{State, decode_task_spec, format_action, format_run_id};
 use sched_proto::v1::explain_request::Subject;
-use sched_proto::v1::{self, RunState, ledger_line::Fact};
+use sched_proto::v1::{self, LedgerFact, RunState};
 
 /// Runs that are drawn.
 const RUNS_MAX: u32 = 50;
@@ -246,12 +246,12 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
     // Older lines are about occurrences that are not drawn.
     let oldest = runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
     for line in ledger {
-        let (class, at, title) = match &line.fact {
-            Some(Fact::Missed(missed)) => ("out", missed.last_unix_ms, format!("{} missed", missed.count)),
-            Some(Fact::Skipped(skipped)) => ("skip-mark", skipped.scheduled_at_unix_ms, "skipped".to_owned()),
-            Some(Fact::Closed(closed)) => ("skip-mark", closed.last_unix_ms, format!("{} closed", closed.count)),
+        let class = match line.fact() {
+            LedgerFact::Missed => "out",
+            LedgerFact::Skipped => "skip-mark",
             _ => continue,
         };
+        let (at, title) = (line.last_unix_ms(), format!("{} {}", line.count, State(line.fact())));
         if at >= oldest {
             let (link, title) = ("#runs".to_owned(), format!("{title}, {}", clock.format_short(at)));
             marks.push(Occurrence { class, due: at, ms: 0, link, title });
@@ -282,41 +282,23 @@ fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> 
     let several = |count: u64| {
         if count > 1 { format!("{count} starts") } else { String::new() }
     };
-    let (state, kind, first, last, count, reason) = match line.fact? {
-        Fact::Missed(line) => ("MISSED", "missed", line.first_unix_ms, line.last_unix_ms, line.count, line.reason),
-        Fact::Skipped(line) => {
-            let at = line.scheduled_at_unix_ms;
-            ("SKIPPED", "off", at, at, 1, line.reason)
-        }
-        Fact::Closed(line) => {
-            let reason = format!("closed by the calendar {}", line.calendar);
-            ("SKIPPED", "off", line.first_unix_ms, line.last_unix_ms, line.count, reason)
-        }
-        Fact::DrainFailed(fact) => ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, fact.reason),
-        Fact::StaleReport(fact) => {
-            let run = fact.run.map(format_run_id).unwrap_or_default();
-            let reason = format!(
-                "{} reported {run} late: {}. It may have overlapped the next attempt",
-                fact.worker, fact.verdict
-            );
-            ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
-        }
-        Fact::Resolved(fact) => {
-            let run = fact.run.map(format_run_id).unwrap_or_default();
-            let reason = format!("{} resolved {run} as {}", fact.principal, fact.resolution);
-            ("NOTE", "off", line.at_unix_ms, line.at_unix_ms, 1, reason)
-        }
+    let (state, kind) = match line.fact() {
+        LedgerFact::Unspecified => return None,
+        LedgerFact::Missed => ("MISSED", "missed"),
+        LedgerFact::Skipped => ("SKIPPED", "off"),
+        LedgerFact::DrainFailed | LedgerFact::StaleReport | LedgerFact::Resolved => ("NOTE", "off"),
     };
+    let [first, last] = [line.first_unix_ms, line.last_unix_ms].map(|at| at.unwrap_or(line.at_unix_ms));
     let has_action = kind == "missed" && visit.is_allowed(Call::Backfill);
     Some(HistoryLine {
         due: last,
-        run: several(count),
+        run: several(line.count),
         row: RunRow {
             id: format!("line-{last}"),
             state: state.to_owned(),
             kind,
             at: visit.clock.range_html(first, last),
-            reason,
+            reason: line.reason,
             has_action,
             action: format!("backfill {task} {first} {last}"),
             label: "Catch up",

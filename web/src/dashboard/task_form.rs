@@ -5,8 +5,8 @@
 use super::fields::Fields;
 use super::{param_rows, schedule_words};
 use sched_core::Rejection;
-use sched_document::view::shell_quote;
 use sched_document::{ACTION_FIELDS, Document, field, fields, name};
+use sched_proto::show::shell_quote;
 
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 const POLICY_REQUIRE: &str = "policy.require";

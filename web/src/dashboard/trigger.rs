@@ -16,7 +16,7 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::response::Response;
 use sched_core::call::Call;
-use sched_document::view::format_run_id;
+use sched_proto::show::format_run_id;
 use sched_proto::v1;
 
 /// A field has the name by which errors refer to its parameter.

@@ -44,7 +44,7 @@ serve! {
         delete_provider(DeleteProviderRequest) -> DeleteProviderReply = providers::delete;
         list_providers(ListProvidersRequest) -> ListProvidersReply = providers::list;
         sign_on(SignOnRequest) -> CreateTokenReply = providers::sign_on;
-        set_namespace(SetNamespaceRequest) -> SetNamespaceReply = namespaces::set;
+        set_namespace(SetNamespaceRequest) -> Namespace = namespaces::set;
         delete_namespace(DeleteNamespaceRequest) -> DeleteNamespaceReply = namespaces::delete;
         list_namespaces(ListNamespacesRequest) -> ListNamespacesReply = namespaces::list;
         set_secret(SetSecretRequest) -> SetSecretReply = secrets::set;

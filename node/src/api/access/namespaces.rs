@@ -13,29 +13,32 @@ use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::NAMESPACES_MAX;
 use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
-use sched_proto::convert::access::{namespace_to_wire, rules_from_wire};
+use sched_proto::convert::access::{namespace_to_wire, rules_from_wire, rules_to_wire};
 use sched_proto::v1::{
-    DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceReply,
-    SetNamespaceRequest,
+    self, DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceRequest,
 };
 
 pub(super) async fn set(
     api: &ApiContext,
     caller: &Caller,
     mut call: SetNamespaceRequest,
-) -> Result<SetNamespaceReply, ApiError> {
+) -> Result<v1::Namespace, ApiError> {
     let asked = RequestContext::from_request(caller, &mut call)?;
     let rules = rules_from_wire(call.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
         namespace: call.name.clone(),
-        rules: Box::new(rules),
+        rules: Box::new(rules.clone()),
         generation: call.generation,
     };
     propose(api, &asked, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key, Kind::Namespace).or_stop();
     // It may have been deleted meanwhile.
-    Ok(SetNamespaceReply { generation: namespace.map_or(0, |namespace| namespace.generation) })
+    Ok(v1::Namespace {
+        name: call.name,
+        rules: Some(rules_to_wire(&rules)),
+        generation: namespace.map_or(0, |namespace| namespace.generation),
+    })
 }
 
 pub(super) async fn delete(

@@ -1,6 +1,6 @@
 //! Lines of a task's ledger.
 
-use super::{occurrence_outcome, run_id};
+use super::occurrence_outcome;
 use crate::v1;
 use sched_core::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::outcomes::Span;
@@ -17,38 +17,36 @@ pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {
 
 /// A line of a task's ledger.
 pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
-    use v1::ledger_line::Fact;
-    let fact = match &line.fact {
-        LedgerLineContent::Missed(range) => Fact::Missed(missed_range(range)),
-        LedgerLineContent::Skipped { scheduled_at, reason } => Fact::Skipped(v1::LedgerSkipped {
-            scheduled_at_unix_ms: scheduled_at.as_millis(),
-            reason: reason.to_string(),
-        }),
+    use v1::LedgerFact::{DrainFailed, Missed, Resolved, Skipped, StaleReport};
+    let (fact, range, count, reason) = match &line.fact {
+        LedgerLineContent::Missed(range) => {
+            (Missed, Some((&range.first, &range.last)), range.count, range.explanation())
+        }
+        LedgerLineContent::Skipped { scheduled_at, reason } => {
+            (Skipped, Some((scheduled_at, scheduled_at)), 1, reason.to_string())
+        }
         LedgerLineContent::Closed(CalendarSkippedRange { first, last, count, calendar }) => {
-            Fact::Closed(v1::LedgerClosed {
-                first_unix_ms: first.as_millis(),
-                last_unix_ms: last.as_millis(),
-                count: *count,
-                calendar: calendar.clone(),
-            })
+            (Skipped, Some((first, last)), *count, format!("calendar {calendar}"))
         }
-        LedgerLineContent::StaleReport { run, token, worker, verdict } => Fact::StaleReport(v1::LedgerStaleReport {
-            run: Some(run_id(*run)),
-            token_index: token.index,
-            token_position: token.position,
-            worker: worker.clone(),
-            verdict: verdict.as_str().to_owned(),
-        }),
-        LedgerLineContent::Resolved { run, resolution, principal } => Fact::Resolved(v1::LedgerResolved {
-            run: Some(run_id(*run)),
-            resolution: resolution.as_str().to_owned(),
-            principal: principal.clone(),
-        }),
-        LedgerLineContent::DrainFailed(reason) => {
-            Fact::DrainFailed(v1::LedgerDrainFailed { reason: reason.to_string() })
+        LedgerLineContent::StaleReport { run, worker, verdict, .. } => {
+            let verdict = verdict.as_str();
+            let reason = format!("worker {worker} reported {verdict} of run {run}, which it was to have given up");
+            (StaleReport, None, 1, reason)
         }
+        LedgerLineContent::Resolved { run, resolution, principal } => {
+            let by = if principal.is_empty() { "hand" } else { principal };
+            (Resolved, None, 1, format!("lost run {run} resolved as {}, by {by}", resolution.as_str()))
+        }
+        LedgerLineContent::DrainFailed(reason) => (DrainFailed, None, 0, reason.to_string()),
     };
-    v1::LedgerLine { at_unix_ms: line.at.as_millis(), fact: Some(fact) }
+    v1::LedgerLine {
+        at_unix_ms: line.at.as_millis(),
+        fact: fact.into(),
+        first_unix_ms: range.map(|(first, _)| first.as_millis()),
+        last_unix_ms: range.map(|(_, last)| last.as_millis()),
+        count,
+        reason,
+    }
 }
 
 /// Missed occurrences.

@@ -4,18 +4,7 @@ use super::{next_run, run_id, task_state};
 use crate::v1;
 use sched_core::command::Reply;
 use sched_core::config::{Config, setting_keys};
-
-/// The reply to a submit; nothing when the command was another.
-pub fn submit_reply(reply: &Reply) -> Option<v1::SubmitReply> {
-    let task = task_reply(reply)?;
-    Some(v1::SubmitReply {
-        id: task.id,
-        name: task.name,
-        state: task.state,
-        next_run: task.next_run,
-        warnings: task.warnings,
-    })
-}
+use sched_core::{RunId, Timestamp};
 
 /// The reply to a command on a task; nothing when the command was another.
 pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
@@ -25,8 +14,8 @@ pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
             name: name.clone(),
             state: task_state(*state).into(),
             next_run: Some(next_run(*next)),
-            warnings: Vec::new(),
             dependents: dependents.clone(),
+            ..v1::TaskReply::default()
         }),
         _ => None,
     }
@@ -54,12 +43,15 @@ pub fn config_reply(reply: &Reply) -> Option<v1::ConfigReply> {
 
 /// The reply to a backfill; nothing when the command was another.
 pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
+    let backfilled = |&(run, at): &(RunId, Timestamp)| v1::BackfilledRun {
+        run: Some(run_id(run)),
+        task: run.task.0,
+        scheduled_at_unix_ms: at.as_millis(),
+    };
     match reply {
-        Reply::Backfilled { runs, left_out } => Some(v1::BackfillReply {
-            runs: runs.iter().map(|(run, _)| run_id(*run)).collect(),
-            scheduled_at_unix_ms: runs.iter().map(|(_, at)| at.as_millis()).collect(),
-            left_out: *left_out,
-        }),
+        Reply::Backfilled { runs, left_out } => {
+            Some(v1::BackfillReply { runs: runs.iter().map(backfilled).collect(), left_out: *left_out })
+        }
         _ => None,
     }
 }

@@ -317,7 +317,7 @@ fn fuzz_wire() {
             }),
             3 => v1::CancelRequest::decode(body).map(|wire| describe(from_wire::run_id(wire.run), "run")),
             4 => worker::FromWorker::decode(body).map(|_| "worker".to_owned()),
-            _ => v1::SubmitReply::decode(body).map(|wire| describe(from_wire::next_run(wire.next_run), "next")),
+            _ => v1::TaskReply::decode(body).map(|wire| describe(from_wire::next_run(wire.next_run), "next")),
         };
         outcome.unwrap_or_else(|error| error.to_string())
     });

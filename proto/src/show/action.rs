@@ -1,7 +1,7 @@
 //! An action in one line.
 
+use crate::action::Action;
 use sched_core::text::{mask_passwords, shortened_to};
-use sched_proto::action::Action;
 
 /// Longest text within a line.
 const PREVIEW_CHARS_MAX: usize = 60;

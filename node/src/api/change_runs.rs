@@ -1,0 +1,77 @@
+//! `ChangeRuns`: retries, cancels or resolves many runs, for all front ends.
+//!
+//! Each run is a command of its own, so permissions and the audit log are those of the single calls, and one rejected run does not keep
+//! the others from changing. Its request key is derived from the caller's key and the run, not from its place in the list: a repeated call
+//! may find other runs with its filter, and still changes none twice.
+
+use super::{ApiContext, changes, lists};
+use crate::auth::Caller;
+use crate::status::ApiError;
+use futures::{StreamExt as _, stream};
+use sched_core::Rejection;
+use sched_core::call::Call;
+use sched_proto::convert::{failure_from_status, from_wire, is_retryable};
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::show::format_run_id;
+use sched_proto::v1::{self, RunChange};
+
+/// Maximum number of concurrent changes of one call. Concurrent changes share log entries.
+const CONCURRENT_CHANGES_MAX: usize = 64;
+
+pub(super) async fn change_runs(
+    api: &ApiContext,
+    caller: &Caller,
+    call: v1::ChangeRunsRequest,
+) -> Result<v1::ChangeRunsReply, ApiError> {
+    let change = call.change();
+    let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, .. } = call;
+    from_wire::request_key(key.clone())?;
+    let single_call = match change {
+        RunChange::Retry => Call::Retry,
+        RunChange::Cancel => Call::Cancel,
+        RunChange::Resolve => Call::Resolve,
+        RunChange::Unspecified => return Err(Rejection::invalid("change", "expected retry, cancel or resolve").into()),
+    };
+    if let Err(denied) = caller.access.check_call(single_call, None) {
+        api.auth.usage().record_refusal(Some(caller.principal), caller.address, single_call);
+        return Err(denied.into());
+    }
+    if runs.len() > PAGE_ITEMS_MAX as usize || (filter.is_some() && !runs.is_empty()) {
+        return Err(Rejection::invalid("runs", format!("expected up to {PAGE_ITEMS_MAX} runs, or a filter")).into());
+    }
+    let mut reply = v1::ChangeRunsReply::default();
+    if let Some(mut filter) = filter {
+        if filter.states.is_empty() {
+            filter.states = change.usual_states().iter().map(|state| (*state).into()).collect();
+        }
+        if filter.limit == 0 {
+            filter.limit = PAGE_ITEMS_MAX;
+        }
+        let page = lists::list_runs(api, caller, filter).await?;
+        runs = page.runs.iter().filter_map(|run| run.id).collect();
+        reply.cursor = page.cursor;
+    }
+    let change_one = |id| {
+        let request = key.clone().map(|key| key.for_step(&format_run_id(id)));
+        let run = Some(id);
+        async move {
+            let outcome = match change {
+                RunChange::Retry => changes::retry(api, caller, v1::RetryRequest { request, run }).await,
+                RunChange::Cancel => changes::cancel(api, caller, v1::CancelRequest { request, run }).await,
+                _ => changes::resolve_lost_run(api, caller, v1::ResolveRequest { request, run, resolution }).await,
+            };
+            (id, outcome)
+        }
+    };
+    let mut outcomes = stream::iter(runs).map(change_one).buffered(CONCURRENT_CHANGES_MAX);
+    while let Some((run, outcome)) = outcomes.next().await {
+        let Err(ApiError(status)) = outcome else {
+            reply.changed.push(run);
+            continue;
+        };
+        // A failure that may pass ends the call. Nothing is lost: the same call under the same key continues.
+        let failure = failure_from_status(&status).filter(|failure| !is_retryable(failure.kind())).ok_or(status)?;
+        reply.rejected.push(v1::RejectedRun { run: Some(run), failure: Some(failure) });
+    }
+    Ok(reply)
+}

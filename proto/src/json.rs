@@ -1,0 +1,60 @@
+//! The JSON form of replies, which the HTTP API and `schedcli -o json` share.
+//!
+//! The `.proto` files are its description. For each message with the option `(schema)`, `build.rs` lists the properties with their
+//! comments, by the rules in `proto/json.proto`. `Serialize` and `JsonSchema` both walk that list, so OpenAPI cannot differ from what is
+//! written. Derive macros would not do: they cannot add a property that is computed from other fields.
+//!
+//! Nothing reads this JSON back into a message. Requests are filled field by field, by the routes that accept them.
+
+mod computed;
+mod properties;
+
+use crate::show::{Instant, State, params_by_key};
+use crate::v1;
+use properties::{Properties, SchemaWriter, ValueWriter};
+use schemars::{JsonSchema, Schema, SchemaGenerator};
+use serde::ser::{Serialize, SerializeMap as _, Serializer};
+use std::borrow::Cow;
+
+/// Implements `Serialize` and `JsonSchema` for a message, from a block that adds its properties.
+macro_rules! object {
+    ($type:ident, $schema:literal, $description:literal, |$message:ident, $out:ident| $properties:block) => {
+        impl v1::$type {
+            #[allow(clippy::needless_borrows_for_generic_args, reason = "generated code borrows fields of all types")]
+            fn add_properties(&self, $out: &mut impl Properties) {
+                let $message = self;
+                $properties
+            }
+        }
+
+        impl Serialize for v1::$type {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                let mut writer = ValueWriter(serializer.serialize_map(None));
+                self.add_properties(&mut writer);
+                writer.0?.end()
+            }
+        }
+
+        impl JsonSchema for v1::$type {
+            fn schema_name() -> Cow<'static, str> {
+                $schema.into()
+            }
+
+            fn json_schema(generator: &mut SchemaGenerator) -> Schema {
+                let mut writer = SchemaWriter::new(generator);
+                Self::default().add_properties(&mut writer);
+                writer.finish($description)
+            }
+        }
+    };
+}
+
+include!(concat!(env!("OUT_DIR"), "/json.rs"));
+
+fn is_set<T: Default + PartialEq>(field: &T) -> bool {
+    *field != T::default()
+}
+
+fn quoted(number: u64) -> String {
+    number.to_string()
+}

@@ -1,0 +1,228 @@
+//! Values of messages as users read them: instants, states, ids and actions.
+//!
+//! JSON, the tables of the command line and the dashboard all use these, so that they spell each value alike. Time zones are left to the
+//! front ends: instants here are in UTC.
+
+mod action;
+
+pub use action::{format_action, shell_quote};
+
+use crate::convert::from_wire;
+use crate::v1;
+use sched_core::Timestamp;
+use sched_core::task::TaskSpec;
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
+use serde::{Serialize, Serializer};
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// An instant. It is written as RFC 3339 in UTC with milliseconds.
+#[derive(JsonSchema, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Default, Debug)]
+#[schemars(with = "String", inline, extend("format" = "date-time"))]
+pub struct Instant(pub Timestamp);
+
+impl fmt::Display for Instant {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.fmt(f)
+    }
+}
+
+impl Serialize for Instant {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
+    }
+}
+
+impl From<i64> for Instant {
+    fn from(unix_ms: i64) -> Self {
+        Self(Timestamp::from_millis(unix_ms))
+    }
+}
+
+/// A state, or a value of another enumeration. It is written as its word: `QUEUED`.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct State<E>(pub E);
+
+macro_rules! states {
+    ($($states:ident $prefix:literal $case:ident,)*) => {$(
+        impl fmt::Display for State<v1::$states> {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                f.pad(&self.0.as_str_name().trim_start_matches($prefix).$case())
+            }
+        }
+
+        impl Serialize for State<v1::$states> {
+            fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+                if self.0 == v1::$states::Unspecified { serializer.serialize_str("") } else { serializer.collect_str(self) }
+            }
+        }
+
+        impl JsonSchema for State<v1::$states> {
+            fn schema_name() -> Cow<'static, str> {
+                stringify!($states).into()
+            }
+
+            fn json_schema(_: &mut SchemaGenerator) -> Schema {
+                let states = (1..).map_while(|number| v1::$states::try_from(number).ok());
+                json_schema!({ "type": "string", "enum": states.map(Self).collect::<Vec<_>>() })
+            }
+        }
+    )*};
+}
+
+states! {
+    Mark "MARK_" to_uppercase,
+    TaskState "TASK_STATE_" to_uppercase,
+    RunState "RUN_STATE_" to_uppercase,
+    WorkerState "WORKER_STATE_" to_uppercase,
+    SchedulerState "SCHEDULER_STATE_" to_uppercase,
+    NodeRole "NODE_ROLE_" to_uppercase,
+    AuditPart "AUDIT_PART_" to_uppercase,
+    Pending "PENDING_" to_lowercase,
+    RunOrigin "RUN_ORIGIN_" to_lowercase,
+    AttemptEnd "ATTEMPT_END_" to_lowercase,
+    LedgerFact "LEDGER_FACT_" to_lowercase,
+    Severity "SEVERITY_" to_lowercase,
+    ApplyResult "APPLY_RESULT_" to_lowercase,
+}
+
+/// Writes the name of a run.
+pub fn format_run_id(run: v1::RunId) -> String {
+    format!("{}:{}", run.task, run.number)
+}
+
+impl Serialize for v1::RunId {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        format_run_id(*self).serialize(serializer)
+    }
+}
+
+impl JsonSchema for v1::RunId {
+    fn schema_name() -> Cow<'static, str> {
+        "RunId".into()
+    }
+
+    fn json_schema(_: &mut SchemaGenerator) -> Schema {
+        json_schema!({ "type": "string", "description": "Task and number of a run: `42:3`." })
+    }
+}
+
+/// Returns the next run time, if there is one.
+pub fn next_run_time(next: Option<v1::NextRun>) -> Option<Instant> {
+    match next.and_then(|next| next.next) {
+        Some(v1::next_run::Next::AtUnixMs(at)) => Some(at.into()),
+        _ => None,
+    }
+}
+
+/// Writes an amount of memory: `1.5 MiB`.
+pub fn format_memory(bytes: u64) -> String {
+    format!("{:.1} MiB", bytes as f64 / f64::from(1_u32 << 20))
+}
+
+/// Returns the values of parameters by their keys.
+pub fn params_by_key(params: &[v1::Param]) -> BTreeMap<String, String> {
+    params.iter().map(|param| (param.key.clone(), param.value.clone())).collect()
+}
+
+/// Returns a result as JSON, or else as a text; `None` for an empty one.
+pub fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
+    let text = || serde_json::Value::from(String::from_utf8_lossy(bytes));
+    (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(|_| text()))
+}
+
+const EPOCH: jiff::civil::Date = jiff::civil::date(1970, 1, 1);
+
+/// Reads a date, for example `2027-12-24`, as a number of days since 1970.
+pub fn parse_epoch_day(date: &str) -> Option<i32> {
+    let date: jiff::civil::Date = date.parse().ok()?;
+    Some(date.since(EPOCH).ok()?.get_days())
+}
+
+/// Writes the day with this number.
+pub fn format_epoch_day(day: i32) -> String {
+    match EPOCH.checked_add(jiff::Span::new().try_days(day).unwrap_or_default()) {
+        Ok(date) => date.to_string(),
+        Err(_) => format!("{day} days after 1970-01-01"),
+    }
+}
+
+/// Returns the task's definition; `None` when this release does not understand it.
+pub fn decode_task_spec(task: &v1::Task) -> Option<TaskSpec> {
+    from_wire::task_spec(task.spec.clone()?, Timestamp::from_millis(task.created_at_unix_ms)).ok()
+}
+
+impl v1::Task {
+    /// Returns its action in one line.
+    pub fn action_line(&self) -> String {
+        self.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()).map(format_action).unwrap_or_default()
+    }
+
+    /// Returns when the search for its next run continues, if the search has reached its limit.
+    pub fn searched_again_at(&self) -> Option<Instant> {
+        match self.next_run?.next? {
+            v1::next_run::Next::GaveUp(gave_up) => Some(gave_up.retry_at_unix_ms.into()),
+            _ => None,
+        }
+    }
+
+    /// Returns the names of its runs with these numbers.
+    pub fn run_names(&self, numbers: &[u64]) -> Vec<String> {
+        numbers.iter().map(|number| format!("{}:{number}", self.id)).collect()
+    }
+}
+
+impl From<&v1::Task> for v1::TaskReply {
+    fn from(task: &v1::Task) -> Self {
+        Self {
+            id: task.id,
+            name: task.spec.as_ref().and_then(|spec| spec.name.clone()),
+            state: task.state,
+            next_run: task.next_run,
+            paused: task.pause.is_some(),
+            generation: task.generation,
+            closed_by: task.closed_by.clone(),
+            next_open_unix_ms: task.next_open_unix_ms,
+            zone: decode_task_spec(task).as_ref().and_then(TaskSpec::time_zone).unwrap_or("UTC").to_owned(),
+            ..Self::default()
+        }
+    }
+}
+
+impl From<v1::RunId> for v1::RunReply {
+    fn from(run: v1::RunId) -> Self {
+        Self { run: Some(run), task: run.task, warnings: Vec::new() }
+    }
+}
+
+impl v1::Attempt {
+    /// Returns its token: `1057.0`.
+    pub fn token(&self) -> String {
+        format!("{}.{}", self.token_index, self.token_position)
+    }
+}
+
+impl v1::Problem {
+    /// Returns its subject and its text as one sentence.
+    pub fn sentence(&self) -> String {
+        format!("{} {}", self.name, self.text).trim_start().to_owned()
+    }
+}
+
+impl v1::Finding {
+    /// Returns its severity. An unknown one comes from a newer node and counts as an error: a false alarm is better than a missed one.
+    pub fn severity_or_error(&self) -> v1::Severity {
+        match self.severity() {
+            v1::Severity::Unspecified => v1::Severity::Error,
+            severity => severity,
+        }
+    }
+}
+
+impl v1::CheckReply {
+    /// Whether no error was found.
+    pub fn is_ok(&self) -> bool {
+        self.findings.iter().all(|finding| finding.severity_or_error() != v1::Severity::Error)
+    }
+}

@@ -1,0 +1,245 @@
+//! Plain routes: those that fill one request, make one call, and respond with its reply.
+//!
+//! Such a route has no handler. Its row names the request and says where each field comes from, and ends with the form of the response:
+//!
+//! ```text
+//! call!(PUT "/channels/{channel}" SetChannelRequest { name: path, format: body }, "Sets a channel").document()
+//! ```
+//!
+//! Types and descriptions of the parameters are those of the `.proto` files. A field that the row does not name cannot be set over HTTP.
+//! Routes that make several calls, stream, or read task documents have handlers.
+
+use super::answer::{Page, json_response, page_response, with_generation_etag};
+use super::route::{BodyKind, HandlerResult, NamespaceParameterUse, ParsedRequest, Route};
+use crate::problem::Problem;
+use axum::http::Method;
+use sched_core::Rejection;
+use sched_document::request::RequestScope;
+use sched_proto::rpc::{PagedRpc, UnaryRpc};
+use sched_proto::v1;
+use schemars::JsonSchema;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+
+/// Begins the row of a plain route. The source of a field is a method of [`PlainRoute`].
+macro_rules! call {
+    (
+        $method:ident $path:literal $request:ident $({ $($field:ident $(.$inner:ident)?: $source:ident),+ })?,
+        $summary:literal
+    ) => {
+        super::call::PlainRoute::<sched_proto::v1::$request>::new(axum::http::Method::$method, $path, $summary)
+        $($(.$source(super::call::Field {
+            path: concat!(stringify!($field) $(, ".", stringify!($inner))?),
+            of: |request: &mut sched_proto::v1::$request| &mut request.$field $(.get_or_insert_default().$inner)?,
+        }))+)?
+    };
+}
+pub(super) use call;
+
+/// A field of the request `R`.
+pub(super) struct Field<R, T> {
+    /// Its name, after that of the field which contains it: `rules.http`.
+    pub(super) path: &'static str,
+    pub(super) of: fn(&mut R) -> &mut T,
+}
+
+impl<R: UnaryRpc, T> Field<R, T> {
+    fn name(&self) -> &'static str {
+        self.path.rsplit('.').next().unwrap_or_default()
+    }
+
+    fn help(&self) -> &'static str {
+        let found = R::FIELD_COMMENTS.iter().find(|(path, _)| *path == self.path);
+        found.map_or("", |(_, comment)| comment.trim_end_matches('.'))
+    }
+}
+
+/// Makes a request, before the fields of the row are set.
+type Start<R> = Box<dyn Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync>;
+/// Fills a part of a request.
+type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync>;
+/// Makes the request for a task from the options that a route shares with a verb of the command line.
+type ToMessage<T, R> = fn(&T, &str, &RequestScope<'_>) -> Result<R, Rejection>;
+
+/// A plain route that lacks only the form of its response.
+pub(super) struct PlainRoute<R> {
+    route: Route,
+    start: Start<R>,
+    steps: Vec<Step<R>>,
+}
+
+/// The name of a deleted object.
+#[derive(Serialize, JsonSchema)]
+struct DeletedObject {
+    /// Its name or id, as in the path.
+    deleted: String,
+}
+
+/// Sources of the request.
+impl<R: UnaryRpc> PlainRoute<R> {
+    pub(super) fn new(method: Method, path: &'static str, summary: &'static str) -> Self {
+        Self {
+            route: Route::new(method, path, const { &[R::CALL] }, summary),
+            start: Box::new(|_| Ok(R::default())),
+            steps: Vec::new(),
+        }
+    }
+
+    fn step(mut self, step: impl Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync + 'static) -> Self {
+        self.steps.push(Box::new(step));
+        self
+    }
+
+    fn set<T: 'static>(
+        self,
+        place: fn(&mut R) -> &mut T,
+        read: impl Fn(&ParsedRequest) -> Result<T, Problem> + Send + Sync + 'static,
+    ) -> Self {
+        self.step(move |input, request| read(input).map(|value| *place(request) = value))
+    }
+
+    /// Makes the request with a function. The fields that the row names are set afterwards.
+    pub(super) fn request(
+        mut self,
+        read: impl Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync + 'static,
+    ) -> Self {
+        self.start = Box::new(read);
+        self
+    }
+
+    /// Makes the request from a struct in the query.
+    pub(super) fn query_struct<T: DeserializeOwned + JsonSchema>(
+        mut self,
+        convert: impl Fn(&ParsedRequest, T) -> Result<R, Problem> + Send + Sync + 'static,
+    ) -> Self {
+        self.route = self.route.query::<T>();
+        self.request(move |input| convert(input, input.query()?))
+    }
+
+    /// Makes the request from a struct in the body.
+    pub(super) fn body_struct<T: DeserializeOwned + JsonSchema>(
+        mut self,
+        convert: impl Fn(&ParsedRequest, T) -> Result<R, Problem> + Send + Sync + 'static,
+    ) -> Self {
+        self.route = self.route.body::<T>();
+        self.request(move |input| convert(input, input.body()?))
+    }
+
+    /// Makes the request for the task of the path. Its options are in the body of a POST, and otherwise in the query.
+    pub(super) fn task_options<T: DeserializeOwned + JsonSchema + 'static>(self, to_message: ToMessage<T, R>) -> Self {
+        let convert =
+            move |input: &ParsedRequest, options: T| Ok(to_message(&options, &input.subject, &input.request_scope())?);
+        if self.route.method == Method::POST { self.body_struct(convert) } else { self.query_struct(convert) }
+    }
+
+    pub(super) fn path(self, field: Field<R, String>) -> Self {
+        self.set(field.of, |input| Ok(input.subject.clone()))
+    }
+
+    pub(super) fn path_task(self, field: Field<R, Option<v1::TaskRef>>) -> Self {
+        self.set(field.of, |input| Ok(Some(input.path_task())))
+    }
+
+    pub(super) fn path_run(self, field: Field<R, Option<v1::RunId>>) -> Self {
+        self.set(field.of, |input| input.path_run().map(Some))
+    }
+
+    pub(super) fn namespace(mut self, field: Field<R, String>) -> Self {
+        self.route = self.route.with_namespace_parameter(NamespaceParameterUse::OfNames);
+        self.set(field.of, |input| Ok(input.namespace().to_owned()))
+    }
+
+    pub(super) fn if_match(mut self, field: Field<R, Option<u64>>) -> Self {
+        self.route.compares = true;
+        self.set(field.of, |input| input.condition.generation())
+    }
+
+    pub(super) fn query<T: DeserializeOwned + JsonSchema + Default + 'static>(mut self, field: Field<R, T>) -> Self {
+        self.route.query.add_field::<T>(field.name(), field.help());
+        self.set(field.of, move |input| input.route.query.deserialize_field(&input.query, field.name()))
+    }
+
+    pub(super) fn body<T: DeserializeOwned + JsonSchema + Default + 'static>(mut self, field: Field<R, T>) -> Self {
+        self.route.body = BodyKind::Fields;
+        self.route.fields.add_field::<T>(field.name(), field.help());
+        self.set(field.of, move |input| input.route.fields.deserialize_field(&input.fields, field.name()))
+    }
+
+    pub(super) fn required_body<T: DeserializeOwned + JsonSchema + Default + 'static>(
+        mut self,
+        field: Field<R, T>,
+    ) -> Self {
+        self.route.fields.required.push(field.name().to_owned());
+        self.body(field)
+    }
+}
+
+/// Forms of the response.
+impl<R: UnaryRpc> PlainRoute<R> {
+    /// Serves the route. `T` is the type of the document with which `respond` responds.
+    pub(super) fn respond<T: JsonSchema>(
+        self,
+        respond: impl Fn(&ParsedRequest, R::Reply) -> HandlerResult + Copy + Send + Sync + 'static,
+    ) -> Route {
+        let Self { route, start, steps } = self;
+        route.with_handler::<T>(move |input| {
+            let request = start(&input).and_then(|mut request| {
+                steps.iter().try_for_each(|step| step(&input, &mut request))?;
+                Ok(request)
+            });
+            Box::pin(async move { respond(&input, input.call_grpc(request?).await?) })
+        })
+    }
+
+    /// Responds with a document that is made of the request and the reply.
+    pub(super) fn view<T: Serialize + JsonSchema + 'static>(self, view: fn(&ParsedRequest, R::Reply) -> T) -> Route {
+        self.respond::<T>(move |input, reply| Ok(json_response(&view(input, reply))))
+    }
+
+    /// Responds with the reply itself.
+    pub(super) fn document(self) -> Route
+    where
+        R::Reply: Serialize + JsonSchema,
+    {
+        self.view(|_, reply| reply)
+    }
+
+    /// Responds with the reply, and its generation as `ETag`.
+    pub(super) fn versioned(self, generation: fn(&R::Reply) -> u64) -> Route
+    where
+        R::Reply: Serialize + JsonSchema,
+    {
+        self.respond::<R::Reply>(move |_, reply| Ok(with_generation_etag(json_response(&reply), generation(&reply))))
+    }
+
+    /// Responds with the name of the deleted object.
+    pub(super) fn deleted(self) -> Route {
+        self.view(|input, _| DeletedObject { deleted: input.subject.clone() })
+    }
+
+    /// Responds with a whole list, as its only page.
+    pub(super) fn list<T: Serialize + JsonSchema + 'static>(
+        self,
+        name: &'static str,
+        items: fn(R::Reply) -> Vec<T>,
+    ) -> Route {
+        self.respond::<T>(move |input, reply| page_response(input, items(reply), "")).with_paged_response(name)
+    }
+
+    /// Responds with the page that the parameters `limit` and `cursor` ask for.
+    pub(super) fn pages(self, name: &'static str) -> Route
+    where
+        R: PagedRpc<Item: Serialize + JsonSchema>,
+    {
+        self.step(|input, request| {
+            let Page { limit, cursor } = input.query()?;
+            Ok(request.set_page(limit, cursor)?)
+        })
+        .respond::<R::Item>(|input, reply| {
+            let (items, cursor) = R::split_page(reply);
+            page_response(input, items, &cursor)
+        })
+        .query::<Page>()
+        .with_paged_response(name)
+    }
+}
