@@ -1,5 +1,6 @@
 //! Declarations of parameters as people write them.
 
+use crate::object::Object;
 use sched_core::Rejection;
 use sched_core::task::{ParamSpec, ParamSpecs};
 use schemars::JsonSchema;
@@ -7,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
 #[derive(Default, Serialize, Deserialize, JsonSchema)]
-#[serde(default, deny_unknown_fields, expecting = "a mapping with help, default, and choices or pattern")]
+#[serde(default, deny_unknown_fields)]
 pub(crate) struct Declaration {
     /// Explanation for the person who chooses the value
     #[serde(skip_serializing_if = "String::is_empty")]
@@ -24,7 +25,7 @@ pub(crate) struct Declaration {
 }
 
 /// The field `params`. `NAME:` without a mapping declares a required text.
-pub(crate) type Declarations = Option<BTreeMap<String, Option<Declaration>>>;
+pub(crate) type Declarations = Option<BTreeMap<String, Option<Object<Declaration>>>>;
 
 /// Reads the field from its JSON text, which is empty if the field is absent.
 pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
@@ -43,7 +44,7 @@ pub(crate) fn read(json: &[u8]) -> Result<ParamSpecs, Rejection> {
         Rejection::invalid(field.trim_end_matches('.'), format!("{}; {example}", error.inner()))
     })?;
     let specs = declared.into_iter().flatten().map(|(name, declared)| {
-        let Declaration { help, default, choices, pattern } = declared.unwrap_or_default();
+        let Declaration { help, default, choices, pattern } = declared.unwrap_or_default().0;
         (name, ParamSpec { help, default, choices, pattern })
     });
     Ok(specs.collect())

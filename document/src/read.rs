@@ -108,6 +108,19 @@ pub fn parse(json: &[u8]) -> Result<Vec<Document>, ParseError> {
     Ok(tasks.0)
 }
 
+/// Reads the one task of a JSON text. A list is rejected, even if it has only one.
+///
+/// # Errors
+/// Names the invalid part and its position.
+pub fn parse_one(json: &[u8]) -> Result<Document, ParseError> {
+    if json.trim_ascii_start().starts_with(b"{") {
+        return from_json(json);
+    }
+    parse(json)?;
+    let problem = "is a list; expected one task, or POST /v1/batch".to_owned();
+    Err(ParseError { field: String::new(), problem, is_malformed: false })
+}
+
 /// Largest document or patch in a message. Payloads are limited to much less.
 const MESSAGE_JSON_BYTES_MAX: usize = 1024 * 1024;
 

@@ -12,6 +12,7 @@ use sched_core::queue::storable_result;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, Timestamp};
+use sched_document::Object;
 use sched_document::request::Duration;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{
@@ -59,9 +60,9 @@ struct Poll {
     /// Labels for placement
     labels: Option<HashMap<String, String>>,
     /// Attempts that run or are prefetched
-    running: Option<Vec<RunningAttempt>>,
+    running: Option<Vec<Object<RunningAttempt>>>,
     /// Attempts whose end is not recorded yet
-    ended: Option<Vec<EndedAttempt>>,
+    ended: Option<Vec<Object<EndedAttempt>>>,
     /// Close the session; the worker holds nothing
     leave: Option<bool>,
 }
@@ -238,10 +239,10 @@ async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
 
 impl Poll {
     fn parse(json: &[u8]) -> Result<Self, sched_document::ParseError> {
-        let mut poll: Self = sched_document::from_json(json)?;
-        if poll.ended.iter().flatten().any(|ended| ended.result.is_some()) {
+        let Object::<Self>(mut poll) = sched_document::from_json(json)?;
+        if poll.ended.iter().flatten().any(|Object(ended)| ended.result.is_some()) {
             let written = raw_json::elements(raw_json::member(json, "ended").unwrap_or_default());
-            for (ended, object) in poll.ended.iter_mut().flatten().zip(written) {
+            for (Object(ended), object) in poll.ended.iter_mut().flatten().zip(written) {
                 let result = ended.result.and_then(|_| raw_json::member(object, "result"));
                 ended.raw_result = result.unwrap_or_default().to_vec();
             }
@@ -263,7 +264,7 @@ impl Poll {
             prefetch: self.prefetch.unwrap_or_default(),
             labels: self.labels.unwrap_or_default(),
             queues: self.queues,
-            held: running.iter().map(|running| running.attempt.0).collect(),
+            held: running.iter().map(|Object(running)| running.attempt.0).collect(),
             draining,
             ..pb::Hello::default()
         };
@@ -273,7 +274,7 @@ impl Poll {
             leave: self.leave.unwrap_or_default(),
             ..pb::PollRequest::default()
         };
-        for running in running {
+        for Object(running) in running {
             request.outputs.extend(output_tail(running.attempt, running.output, running.output_size));
             if running.progress.is_some() || running.message.is_some() {
                 request.progress.push(pb::Progress {
@@ -283,14 +284,13 @@ impl Poll {
                 });
             }
         }
-        for (index, ended) in self.ended.into_iter().flatten().enumerate() {
+        for (index, Object(ended)) in self.ended.into_iter().flatten().enumerate() {
             if ended.delay.is_some() != (ended.outcome == Outcome::Snoozed) {
                 let problem = "expected a duration such as \"30s\" with the outcome snoozed, and none with others";
                 return Err(Rejection::invalid(format!("ended[{index}].delay"), problem));
             }
-            // serde also reads a struct from an array, in which `raw_json` finds no member.
-            if ended.result.is_some() && (ended.raw_result.is_empty() || str::from_utf8(&ended.raw_result).is_err()) {
-                let problem = "expected JSON in UTF-8, in a request that is written with objects";
+            if str::from_utf8(&ended.raw_result).is_err() {
+                let problem = "expected JSON in UTF-8";
                 return Err(Rejection::invalid(format!("ended[{index}].result"), problem));
             }
             ended.add_to(&mut request, now);

@@ -466,6 +466,9 @@ impl ParsedRequest {
             // A request without fields needs no body.
             BodyKind::Fields => self.fields = self.route.fields.check(if is_empty { Map::new() } else { object()? })?,
             BodyKind::TaskSet if serde_json::from_slice::<[(); 0]>(bytes).is_ok() => {}
+            BodyKind::Task if is_json(content_type(&self.parts)) => {
+                self.documents = vec![sched_document::parse_one(bytes).map_err(parse_problem)?].into();
+            }
             BodyKind::Task | BodyKind::Tasks | BodyKind::TaskSet => {
                 self.documents = parse_documents(&self.parts, bytes)?.into()
             }

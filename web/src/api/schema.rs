@@ -67,6 +67,10 @@ impl Schema {
             let is_too_large = value.as_u64().zip(field["maximum"].as_u64()).is_some_and(|(given, most)| given > most);
             let is_other_word =
                 value.is_string() && field["enum"].as_array().is_some_and(|words| !words.contains(value));
+            // No field is a list of lists, but serde would read a struct from the inner one.
+            if let Some(list) = value.as_array().into_iter().flatten().find(|item| item.is_array()) {
+                return Err(wrong_value_error(name, list, field.get("items").unwrap_or(field)));
+            }
             if is_too_large || is_other_word {
                 return Err(wrong_value_error(name, value, field));
             }
