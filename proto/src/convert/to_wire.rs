@@ -372,6 +372,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         exit_code,
         usage: usage.filter(|_| run.state.is_terminal()).map(resource_usage),
         reason: run_state_reason(run),
+        reason_code: <&str>::from(&run.reason).to_owned(),
         priority: i32::from(run.policy.priority),
         params: trigger_params(&run.params),
         cancelling: run.stopping.is_some(),
