@@ -16,12 +16,12 @@ KINDS = {
     "throw": ("broken", "broken"),
     "recurse": ("RecursionError", "call stack"),
     "exit": ("code 3", "process.exit(3)"),
-    "sigkill": ("signal 9", "lost too often"),
+    "sigkill": ("signal 9", "worker_lost"),
     "throw_in_callback": (LIMIT, "broken"),
     "forget_await": ("", "broken"),
     **dict.fromkeys(["hang", "swallow_stop", "spin", "block_natively", "subprocess", "daemon", "orphan", "fork", "flood"], (LIMIT, LIMIT)),
     **dict.fromkeys(["close_output", "leak_memory", "leak_context", "return_junk"], ("", "")),
-    "leak_files": ("", "lost too often"),
+    "leak_files": ("", "worker_lost"),
     "change_folder": ("", "process.chdir"),
 }
 CASES = [
@@ -47,7 +47,8 @@ def test_healthy_jobs_finish_in_their_only_try_beside_a_bad_one(app: Application
     healthy += submit_healthy(app, 6)
     app.keep_worker(slots=2 if app.language == "python" else 4, prefetch=prefetch, stdout=subprocess.DEVNULL)
     for task in bad:
-        assert reason in (app.wait_for_end(task, "FAILED" if reason else "FINISHED", PATIENCE)["reason"] or "")
+        run = app.wait_for_end(task, "FAILED" if reason else "FINISHED", PATIENCE)
+        assert reason in f"{run['reason_code']}: {run['reason']}"
     if kind in ("subprocess", "daemon", "orphan", "fork"):
         assert not is_alive(int((app.folder / "pids").read_text()))
     for task in healthy + submit_healthy(app, 4):

@@ -244,6 +244,7 @@ pub(crate) async fn full_cluster() -> Fixture {
             last_unix_ms: Some(BASE_TIME_MS + 60_000),
             count: 2,
             reason: "grace".into(),
+            reason_code: "beyond_grace".into(),
         }];
     }
     script_tasks_and_runs(&cluster);

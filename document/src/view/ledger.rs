@@ -118,7 +118,8 @@ fn occurrence_from_run(run: v1::Run) -> OccurrenceView {
         v1::RunState::Assigned | v1::RunState::Running => "running",
         v1::RunState::Lost => "lost",
         _ if run.attempts_count > 0 || has_run_children => "ran",
-        _ => expired_or_given_outcome("not_run", &run.reason),
+        _ if run.reason_code == "expired" => "expired",
+        _ => "not_run",
     };
     OccurrenceView {
         scheduled_at: run.scheduled_at_unix_ms.into(),
@@ -138,7 +139,7 @@ fn occurrence_from_ledger_line(line: v1::LedgerLine) -> OccurrenceView {
         last: line.last_unix_ms.filter(|_| line.count > 1).map(Instant::from),
         count: line.count,
         fact: match line.fact() {
-            v1::LedgerFact::Missed => expired_or_given_outcome("missed", &line.reason).to_owned(),
+            v1::LedgerFact::Missed if line.reason_code == "expired" => line.reason_code,
             fact => State(fact).to_string(),
         },
         late_ms: None,
@@ -146,11 +147,6 @@ fn occurrence_from_ledger_line(line: v1::LedgerLine) -> OccurrenceView {
         state: None,
         reason: line.reason,
     }
-}
-
-/// An occurrence that did not start before its expiry has that in its reason.
-fn expired_or_given_outcome(fact: &'static str, reason: &str) -> &'static str {
-    if reason.starts_with("expired") { "expired" } else { fact }
 }
 
 #[cfg(test)]
@@ -178,6 +174,7 @@ mod tests {
             last_unix_ms: Some(80),
             count: 3,
             reason: "paused".into(),
+            reason_code: "paused".into(),
         };
         let list = list_occurrences_newest_first(vec![run], vec![line], &outcomes, None);
         let shown: Vec<_> =

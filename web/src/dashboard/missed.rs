@@ -46,17 +46,14 @@ async fn fetch_tasks(visit: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Ta
 async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
     let request = v1::GetTaskRequest { task: task_ref_by_id(task.id) };
     let ledger = visit.read_local(request).await?.ledger;
-    let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed).map(|line| v1::LedgerMissed {
+    let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed);
+    let line = line.filter(|line| line.reason_code == "paused").map(|line| v1::LedgerMissed {
         first_unix_ms: line.first_unix_ms(),
         last_unix_ms: line.last_unix_ms(),
         count: line.count,
         reason: line.reason,
     });
-    Ok(line.filter(|starts| starts.reason.starts_with("paused")).map(|starts| MissedStarts {
-        task,
-        starts,
-        is_paused: false,
-    }))
+    Ok(line.map(|starts| MissedStarts { task, starts, is_paused: false }))
 }
 
 /// Whether the last of the missed starts has finished by now, or has an unfinished run. A backfill would leave it out then.

@@ -39,7 +39,15 @@ pub fn ledger_line(line: &LedgerLine) -> v1::LedgerLine {
         }
         LedgerLineContent::DrainFailed(reason) => (DrainFailed, None, 0, reason.to_string()),
     };
+    let reason_code = match &line.fact {
+        LedgerLineContent::Missed(MissedRange { reason, .. }) | LedgerLineContent::Skipped { reason, .. } => {
+            reason.into()
+        }
+        LedgerLineContent::Closed(_) => "closed",
+        _ => "",
+    };
     v1::LedgerLine {
+        reason_code: reason_code.to_owned(),
         at_unix_ms: line.at.as_millis(),
         fact: fact.into(),
         first_unix_ms: range.map(|(first, _)| first.as_millis()),
