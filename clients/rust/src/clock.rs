@@ -62,5 +62,5 @@ fn time_since_boot() -> Duration {
 #[cfg(not(target_os = "linux"))]
 fn time_since_boot() -> Duration {
     static FIRST_CALL_INSTANT: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();
-    FIRST.get_or_init(std::time::Instant::now).elapsed()
+    FIRST_CALL_INSTANT.get_or_init(std::time::Instant::now).elapsed()
 }
