@@ -5,6 +5,7 @@ mod common;
 mod mail;
 mod owner;
 pub mod print;
+mod source;
 
 pub use checks::*;
 pub use common::CommonSettings;
@@ -15,7 +16,7 @@ use crate::supervisor::ProcessContainment;
 use clap::Args as _;
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_trust::is_loopback;
-use serde::{Deserialize, Serialize};
+use serde::Serialize;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -23,58 +24,58 @@ use std::time::Duration;
 /// Default log filter.
 const LOG_DEFAULT: &str = "info";
 
-/// The settings of one source. A setting that the source does not have is `None`.
-///
-/// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A flag
-/// wins over the environment, the environment over the file.
-#[derive(clap::Args, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[serde(default)]
-pub struct WorkerSettings {
-    /// Folder for all data of this worker: its name, its journal, and files and output of runs. There is no default, so that the folder is
-    /// not lost by mistake.
-    #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
-    pub data_dir: Option<PathBuf>,
+crate::define_settings! {
+    /// The settings of one source. A setting that the source does not have is `None`.
+    ///
+    /// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A flag
+    /// wins over the environment, the environment over the file.
+    pub struct WorkerSettings {
+        /// Folder for all data of this worker: its name, its journal, and files and output of runs. There is no default, so that the folder is
+        /// not lost by mistake.
+        #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
+        pub data_dir: Option<PathBuf>,
 
-    /// Client addresses of any nodes of the cluster, `host:port`. Names are resolved for each connection.
-    #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
-    pub join: Option<Vec<String>>,
+        /// Client addresses of any nodes of the cluster, `host:port`. Names are resolved for each connection.
+        #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
+        pub join: Option<Vec<String>>,
 
-    /// Name of the worker, unique in the cluster. Default: the host name and eight characters that are generated when the folder is
-    /// created.
-    #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
-    pub name: Option<String>,
+        /// Name of the worker, unique in the cluster. Default: the host name and eight characters that are generated when the folder is
+        /// created.
+        #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
+        pub name: Option<String>,
 
-    /// File with this worker's access token. The token also identifies the cluster that it may be sent to. Read again for each connection.
-    /// Default: the token in `SCHED_TOKEN`, or on a node's machine the cluster key. `schedcli token create NAME --role worker` creates one.
-    #[arg(long, env = "SCHED_TOKEN_FILE", value_name = "FILE")]
-    pub token_file: Option<PathBuf>,
+        /// File with this worker's access token. The token also identifies the cluster that it may be sent to. Read again for each connection.
+        /// Default: the token in `SCHED_TOKEN`, or on a node's machine the cluster key. `schedcli token create NAME --role worker` creates one.
+        #[arg(long, env = "SCHED_TOKEN_FILE", value_name = "FILE")]
+        pub token_file: Option<PathBuf>,
 
-    /// File with the cluster key, for a worker beside a node. Used if there is no `token_file`, and read again for each connection.
-    #[arg(long, env = "SCHED_CLUSTER_KEY_FILE", value_name = "FILE")]
-    pub cluster_key_file: Option<PathBuf>,
+        /// File with the cluster key, for a worker beside a node. Used if there is no `token_file`, and read again for each connection.
+        #[arg(long, env = "SCHED_CLUSTER_KEY_FILE", value_name = "FILE")]
+        pub cluster_key_file: Option<PathBuf>,
 
-    /// Maximum number of concurrent runs.
-    #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
-    pub slots: Option<u32>,
+        /// Maximum number of concurrent runs.
+        #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
+        pub slots: Option<u32>,
 
-    /// Labels, `key=value`, for tasks to select by.
-    #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
-    pub labels: Option<Vec<String>>,
+        /// Labels, `key=value`, for tasks to select by.
+        #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
+        pub labels: Option<Vec<String>>,
 
-    /// Takes only runs of tasks that require at least one of its labels (`--require`).
-    #[arg(long, env = "SCHED_DEDICATED", value_name = "BOOL", num_args = 0..=1, require_equals = true,
-        default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
-    pub dedicated: Option<bool>,
+        /// Takes only runs of tasks that require at least one of its labels (`--require`).
+        #[arg(long, env = "SCHED_DEDICATED", value_name = "BOOL", num_args = 0..=1, require_equals = true,
+            default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+        pub dedicated: Option<bool>,
 
-    /// The cluster forgets this worker when it is gone, so that tasks with `--each-worker` do not wait for it. For workers that come and go.
-    #[arg(long, env = "SCHED_TEMPORARY", value_name = "BOOL", num_args = 0..=1, require_equals = true,
-        default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
-    pub temporary: Option<bool>,
+        /// The cluster forgets this worker when it is gone, so that tasks with `--each-worker` do not wait for it. For workers that come and go.
+        #[arg(long, env = "SCHED_TEMPORARY", value_name = "BOOL", num_args = 0..=1, require_equals = true,
+            default_missing_value = "true", value_parser = clap::builder::BoolishValueParser::new())]
+        pub temporary: Option<bool>,
 
-    /// Settings that nodes have, too.
-    #[command(flatten)]
-    #[serde(flatten)]
-    pub common: CommonSettings,
+        /// Settings that nodes have, too.
+        #[command(flatten)]
+        #[serde(flatten)]
+        pub common: CommonSettings,
+    }
 }
 
 impl WorkerSettings {
@@ -84,22 +85,6 @@ impl WorkerSettings {
     /// As [`read_toml`].
     pub fn read_file(path: &Path) -> Result<Self, ConfigError> {
         read_toml(path)
-    }
-
-    /// Returns these settings, completed by those of a source with lower precedence.
-    pub fn with_fallback(self, less: Self) -> Self {
-        Self {
-            data_dir: self.data_dir.or(less.data_dir),
-            join: self.join.or(less.join),
-            name: self.name.or(less.name),
-            token_file: self.token_file.or(less.token_file),
-            cluster_key_file: self.cluster_key_file.or(less.cluster_key_file),
-            slots: self.slots.or(less.slots),
-            labels: self.labels.or(less.labels),
-            dedicated: self.dedicated.or(less.dedicated),
-            temporary: self.temporary.or(less.temporary),
-            common: self.common.with_fallback(less.common),
-        }
     }
 }
 

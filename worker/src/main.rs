@@ -52,7 +52,7 @@ struct SettingsArgs {
 impl SettingsArgs {
     fn resolve(mut self) -> Result<WorkerConfig, config::ConfigError> {
         if let Some(path) = &self.file {
-            self.settings = self.settings.with_fallback(WorkerSettings::read_file(path)?);
+            self.settings = self.settings.or(WorkerSettings::read_file(path)?);
         }
         WorkerConfig::resolve(self.settings)
     }

@@ -2,162 +2,128 @@
 
 use super::JoinToken;
 use sched_worker::config::CommonSettings;
-use serde::Deserialize;
 use std::path::PathBuf;
 
-/// The settings of one source. A setting that the source does not have is `None`.
-///
-/// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A flag
-/// wins over the environment, the environment over the file.
-#[derive(clap::Args, Deserialize, Clone, Debug, Default, PartialEq, Eq)]
-#[serde(default)]
-pub struct Settings {
-    /// Folder for all data of this node: its identity, the log, the tables, snapshots and output of tasks. The disk must not lose synced
-    /// data. There is no default, so that the folder is not lost by mistake.
-    #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
-    pub data_dir: Option<PathBuf>,
+sched_worker::define_settings! {
+    /// The settings of one source. A setting that the source does not have is `None`.
+    ///
+    /// The file is TOML with the same names in `snake_case`; environment variables are the names in capitals, with the prefix `SCHED_`. A flag
+    /// wins over the environment, the environment over the file.
+    pub struct Settings {
+        /// Folder for all data of this node: its identity, the log, the tables, snapshots and output of tasks. The disk must not lose synced
+        /// data. There is no default, so that the folder is not lost by mistake.
+        #[arg(long, env = "SCHED_DATA_DIR", value_name = "FOLDER")]
+        pub data_dir: Option<PathBuf>,
 
-    /// Name of this node and of its worker, unique in the cluster. Default: the address it advertises to clients.
-    #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
-    pub name: Option<String>,
+        /// Name of this node and of its worker, unique in the cluster. Default: the address it advertises to clients.
+        #[arg(long, env = "SCHED_NAME", value_name = "NAME")]
+        pub name: Option<String>,
 
-    /// Listen address for clients and workers, `host:port`. Default: port 7400, for this machine only. With `join`, it is the address from
-    /// which this machine reaches the other node.
-    #[arg(long, env = "SCHED_LISTEN", value_name = "HOST:PORT")]
-    pub listen: Option<String>,
+        /// Listen address for clients and workers, `host:port`. Default: port 7400, for this machine only. With `join`, it is the address from
+        /// which this machine reaches the other node.
+        #[arg(long, env = "SCHED_LISTEN", value_name = "HOST:PORT")]
+        pub listen: Option<String>,
 
-    /// Listen address for the other nodes, `host:port`. Default: port 7500, like `listen`.
-    #[arg(long, env = "SCHED_PEER_LISTEN", value_name = "HOST:PORT")]
-    pub peer_listen: Option<String>,
+        /// Listen address for the other nodes, `host:port`. Default: port 7500, like `listen`.
+        #[arg(long, env = "SCHED_PEER_LISTEN", value_name = "HOST:PORT")]
+        pub peer_listen: Option<String>,
 
-    /// Address at which clients, workers and other nodes reach `listen`. A name is resolved for each connection. Default: the bound
-    /// address.
-    #[arg(long, env = "SCHED_ADVERTISE", value_name = "HOST:PORT")]
-    pub advertise: Option<String>,
+        /// Address at which clients, workers and other nodes reach `listen`. A name is resolved for each connection. Default: the bound
+        /// address.
+        #[arg(long, env = "SCHED_ADVERTISE", value_name = "HOST:PORT")]
+        pub advertise: Option<String>,
 
-    /// Address at which the other nodes reach `peer_listen`. A name is resolved for each connection. Default: the bound address.
-    #[arg(long, env = "SCHED_PEER_ADVERTISE", value_name = "HOST:PORT")]
-    pub peer_advertise: Option<String>,
+        /// Address at which the other nodes reach `peer_listen`. A name is resolved for each connection. Default: the bound address.
+        #[arg(long, env = "SCHED_PEER_ADVERTISE", value_name = "HOST:PORT")]
+        pub peer_advertise: Option<String>,
 
-    /// Additional host names that HTTP requests may use for this node, for probes, monitoring or a reverse proxy. IP addresses, `localhost`
-    /// and the host of `advertise` are always allowed.
-    #[arg(long, env = "SCHED_WEB_NAMES", value_name = "NAME,…", value_delimiter = ',')]
-    pub web_names: Option<Vec<String>>,
+        /// Additional host names that HTTP requests may use for this node, for probes, monitoring or a reverse proxy. IP addresses, `localhost`
+        /// and the host of `advertise` are always allowed.
+        #[arg(long, env = "SCHED_WEB_NAMES", value_name = "NAME,…", value_delimiter = ',')]
+        pub web_names: Option<Vec<String>>,
 
-    /// Address under which people open the dashboard, for links in notifications: `https://sched.example.org`. Behind a reverse proxy that
-    /// removes a path, with that path: `https://example.org/sched`.
-    #[arg(long, env = "SCHED_WEB_URL", value_name = "URL")]
-    pub web_url: Option<String>,
+        /// Address under which people open the dashboard, for links in notifications: `https://sched.example.org`. Behind a reverse proxy that
+        /// removes a path, with that path: `https://example.org/sched`.
+        #[arg(long, env = "SCHED_WEB_URL", value_name = "URL")]
+        pub web_url: Option<String>,
 
-    /// Peer addresses of all initial members, the same list on each of them. Read only while the data folder belongs to no cluster.
-    #[arg(long, env = "SCHED_INITIAL_CLUSTER", value_name = "HOST:PORT,…", value_delimiter = ',')]
-    pub initial_cluster: Option<Vec<String>>,
+        /// Peer addresses of all initial members, the same list on each of them. Read only while the data folder belongs to no cluster.
+        #[arg(long, env = "SCHED_INITIAL_CLUSTER", value_name = "HOST:PORT,…", value_delimiter = ',')]
+        pub initial_cluster: Option<Vec<String>>,
 
-    /// Peer addresses of members of an existing cluster, for this new node to join. Cannot be combined with `initial_cluster`.
-    #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
-    pub join: Option<Vec<String>>,
+        /// Peer addresses of members of an existing cluster, for this new node to join. Cannot be combined with `initial_cluster`.
+        #[arg(long, env = "SCHED_JOIN", value_name = "HOST:PORT,…", value_delimiter = ',')]
+        pub join: Option<Vec<String>>,
 
-    /// StatefulSet of Kubernetes whose pod this node is. The members of the cluster then follow its pods, and the cluster key is in the Secret
-    /// NAME-key unless `cluster_key_file` is set. Replaces `initial_cluster` and `join`.
-    #[arg(long, env = "SCHED_STATEFUL_SET", value_name = "NAME")]
-    pub stateful_set: Option<String>,
+        /// StatefulSet of Kubernetes whose pod this node is. The members of the cluster then follow its pods, and the cluster key is in the Secret
+        /// NAME-key unless `cluster_key_file` is set. Replaces `initial_cluster` and `join`.
+        #[arg(long, env = "SCHED_STATEFUL_SET", value_name = "NAME")]
+        pub stateful_set: Option<String>,
 
-    /// File with the cluster key, from `schednode key`. Read only while this node has no key; it then has a copy in its data folder. Not needed
-    /// if all addresses are on this machine, or with `token`.
-    #[arg(long, env = "SCHED_CLUSTER_KEY_FILE", value_name = "FILE")]
-    pub cluster_key_file: Option<PathBuf>,
+        /// File with the cluster key, from `schednode key`. Read only while this node has no key; it then has a copy in its data folder. Not needed
+        /// if all addresses are on this machine, or with `token`.
+        #[arg(long, env = "SCHED_CLUSTER_KEY_FILE", value_name = "FILE")]
+        pub cluster_key_file: Option<PathBuf>,
 
-    /// Join token, from `schedcli token create NAME --role node`. It gives a new node the cluster key, through the members in `join`.
-    /// Give it in the variable: every user of the machine can read arguments, and could use it first.
-    #[arg(long, env = "SCHED_TOKEN", value_name = "TOKEN", hide_env_values = true)]
-    pub token: Option<JoinToken>,
+        /// Join token, from `schedcli token create NAME --role node`. It gives a new node the cluster key, through the members in `join`.
+        /// Give it in the variable: every user of the machine can read arguments, and could use it first.
+        #[arg(long, env = "SCHED_TOKEN", value_name = "TOKEN", hide_env_values = true)]
+        pub token: Option<JoinToken>,
 
-    /// Certificate for browsers and monitoring, PEM, followed by its chain of issuers. It is loaded again when it changes. Default: one
-    /// that the node generates.
-    #[arg(long, env = "SCHED_TLS_CERT", value_name = "FILE")]
-    pub tls_cert: Option<PathBuf>,
+        /// Certificate for browsers and monitoring, PEM, followed by its chain of issuers. It is loaded again when it changes. Default: one
+        /// that the node generates.
+        #[arg(long, env = "SCHED_TLS_CERT", value_name = "FILE")]
+        pub tls_cert: Option<PathBuf>,
 
-    /// Private key of `tls_cert`, PEM.
-    #[arg(long, env = "SCHED_TLS_KEY", value_name = "FILE")]
-    pub tls_key: Option<PathBuf>,
+        /// Private key of `tls_cert`, PEM.
+        #[arg(long, env = "SCHED_TLS_KEY", value_name = "FILE")]
+        pub tls_key: Option<PathBuf>,
 
-    /// Maximum number of concurrent runs on this node's worker; 0 disables the worker.
-    #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
-    pub slots: Option<u32>,
+        /// Maximum number of concurrent runs on this node's worker; 0 disables the worker.
+        #[arg(long, env = "SCHED_SLOTS", value_name = "N")]
+        pub slots: Option<u32>,
 
-    /// Labels of the worker, `key=value`, for tasks to select by.
-    #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
-    pub labels: Option<Vec<String>>,
+        /// Labels of the worker, `key=value`, for tasks to select by.
+        #[arg(long, env = "SCHED_LABELS", value_name = "KEY=VALUE,…", value_delimiter = ',')]
+        pub labels: Option<Vec<String>>,
 
-    /// Settings that stand-alone workers have, too.
-    #[command(flatten)]
-    #[serde(flatten)]
-    pub common: CommonSettings,
+        /// Settings that stand-alone workers have, too.
+        #[command(flatten)]
+        #[serde(flatten)]
+        pub common: CommonSettings,
 
-    /// Shortest time without a leader before an election; raise it on all nodes for a slow network. Heartbeats follow from it. After a leader
-    /// dies, work pauses for three to four times as long, and longer on a busy machine.
-    #[arg(long, env = "SCHED_ELECTION_TIMEOUT", value_name = "D")]
-    pub election_timeout: Option<String>,
+        /// Shortest time without a leader before an election; raise it on all nodes for a slow network. Heartbeats follow from it. After a leader
+        /// dies, work pauses for three to four times as long, and longer on a busy machine.
+        #[arg(long, env = "SCHED_ELECTION_TIMEOUT", value_name = "D")]
+        pub election_timeout: Option<String>,
 
-    /// Number of log entries after which the tables are saved as a snapshot and the older log is purged. For tests.
-    #[arg(long, env = "SCHED_SNAPSHOT_ENTRIES", value_name = "N", hide = true)]
-    pub snapshot_entries: Option<u64>,
+        /// Number of log entries after which the tables are saved as a snapshot and the older log is purged. For tests.
+        #[arg(long, env = "SCHED_SNAPSHOT_ENTRIES", value_name = "N", hide = true)]
+        pub snapshot_entries: Option<u64>,
 
-    /// Free space that the data folder's disk should keep. While too few voters have it, new work is refused, because a full disk
-    /// stops its node. Calls that end or delete something may use the reserve. 0 means none.
-    #[arg(long, env = "SCHED_DISK_RESERVE", value_name = "SIZE")]
-    pub disk_reserve: Option<String>,
+        /// Free space that the data folder's disk should keep. While too few voters have it, new work is refused, because a full disk
+        /// stops its node. Calls that end or delete something may use the reserve. 0 means none.
+        #[arg(long, env = "SCHED_DISK_RESERVE", value_name = "SIZE")]
+        pub disk_reserve: Option<String>,
 
-    /// Memory for the caches and write buffers of tables and log, for example 512M or 2G. Only a node under load or with a long queue uses all
-    /// of it. The node needs further memory beside it. Default: an eighth of the memory of the machine or container, at most 160M.
-    #[arg(long, env = "SCHED_MEMORY", value_name = "SIZE")]
-    pub memory: Option<String>,
+        /// Memory for the caches and write buffers of tables and log, for example 512M or 2G. Only a node under load or with a long queue uses all
+        /// of it. The node needs further memory beside it. Default: an eighth of the memory of the machine or container, at most 160M.
+        #[arg(long, env = "SCHED_MEMORY", value_name = "SIZE")]
+        pub memory: Option<String>,
 
-    /// Maximum number of client and worker connections. At the limit, a new connection replaces an idle one, or waits for one.
-    #[arg(long, env = "SCHED_CONNECTIONS_MAX", value_name = "N")]
-    pub connections_max: Option<u32>,
+        /// Maximum number of client and worker connections. At the limit, a new connection replaces an idle one, or waits for one.
+        #[arg(long, env = "SCHED_CONNECTIONS_MAX", value_name = "N")]
+        pub connections_max: Option<u32>,
 
-    /// Maximum number of client calls in progress; further calls are refused with a retry delay. A connection may use only as many as it
-    /// leaves free, so a single one gets at most half. Waiting and streaming calls have twice as many places of their own. For tests.
-    #[arg(long, env = "SCHED_CALLS_MAX", value_name = "N", hide = true)]
-    pub calls_max: Option<u32>,
+        /// Maximum number of client calls in progress; further calls are refused with a retry delay. A connection may use only as many as it
+        /// leaves free, so a single one gets at most half. Waiting and streaming calls have twice as many places of their own. For tests.
+        #[arg(long, env = "SCHED_CALLS_MAX", value_name = "N", hide = true)]
+        pub calls_max: Option<u32>,
 
-    /// Address of a monitoring service that gets a request each minute while this node leads and the scheduler works. It raises an alarm
-    /// when the requests stop. Give all nodes the same address: `https://hc-ping.com/…` or another service with Healthchecks.io's
-    /// convention.
-    #[arg(long, env = "SCHED_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
-    pub heartbeat_url: Option<String>,
-}
-
-impl Settings {
-    /// Returns these settings, completed by those of a source with lower precedence.
-    pub fn or(self, less: Self) -> Self {
-        Self {
-            data_dir: self.data_dir.or(less.data_dir),
-            name: self.name.or(less.name),
-            listen: self.listen.or(less.listen),
-            peer_listen: self.peer_listen.or(less.peer_listen),
-            advertise: self.advertise.or(less.advertise),
-            peer_advertise: self.peer_advertise.or(less.peer_advertise),
-            web_names: self.web_names.or(less.web_names),
-            web_url: self.web_url.or(less.web_url),
-            initial_cluster: self.initial_cluster.or(less.initial_cluster),
-            join: self.join.or(less.join),
-            stateful_set: self.stateful_set.or(less.stateful_set),
-            cluster_key_file: self.cluster_key_file.or(less.cluster_key_file),
-            token: self.token.or(less.token),
-            tls_cert: self.tls_cert.or(less.tls_cert),
-            tls_key: self.tls_key.or(less.tls_key),
-            slots: self.slots.or(less.slots),
-            labels: self.labels.or(less.labels),
-            common: self.common.with_fallback(less.common),
-            election_timeout: self.election_timeout.or(less.election_timeout),
-            snapshot_entries: self.snapshot_entries.or(less.snapshot_entries),
-            disk_reserve: self.disk_reserve.or(less.disk_reserve),
-            memory: self.memory.or(less.memory),
-            connections_max: self.connections_max.or(less.connections_max),
-            calls_max: self.calls_max.or(less.calls_max),
-            heartbeat_url: self.heartbeat_url.or(less.heartbeat_url),
-        }
+        /// Address of a monitoring service that gets a request each minute while this node leads and the scheduler works. It raises an alarm
+        /// when the requests stop. Give all nodes the same address: `https://hc-ping.com/…` or another service with Healthchecks.io's
+        /// convention.
+        #[arg(long, env = "SCHED_HEARTBEAT_URL", value_name = "URL", hide_env_values = true)]
+        pub heartbeat_url: Option<String>,
     }
 }
