@@ -125,7 +125,6 @@ impl StateMachine {
         let counters = &self.board.counters;
         counters.applied_entries.add(done.replies.len());
         counters.applied_items.add(done.items);
-        counters.applied_batches.add(1);
         self.members = done.members;
         self.publish_removed_members();
         // Publish the position and the effects before the proposers get their answers.

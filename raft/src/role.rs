@@ -105,8 +105,6 @@ pub struct Metrics {
     pub applied_entries: u64,
     /// Commands applied.
     pub applied_items: u64,
-    /// Batches written to the tables.
-    pub applied_batches: u64,
     /// Elections won by this node.
     pub elections_won: u64,
     /// Snapshots built.

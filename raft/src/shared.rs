@@ -31,42 +31,37 @@ impl Counter {
     }
 }
 
-#[derive(Default)]
-pub(crate) struct Counters {
-    pub(crate) proposed_items: Counter,
-    pub(crate) proposed_entries: Counter,
-    pub(crate) overloaded: Counter,
-    pub(crate) unknown: Counter,
-    pub(crate) applied_entries: Counter,
-    pub(crate) applied_items: Counter,
-    pub(crate) applied_batches: Counter,
-    pub(crate) elections_won: Counter,
-    pub(crate) delays: Counter,
-    pub(crate) snapshots_built: Counter,
-    pub(crate) snapshots_sent: Counter,
-    pub(crate) snapshots_installed: Counter,
-    pub(crate) peer_refused: Counter,
-    pub(crate) refused_by_peers: Counter,
+/// Defines the counters. Each has a field of the same name in [`Metrics`], which describes it.
+macro_rules! counters {
+    ($($name:ident,)*) => {
+        #[derive(Default)]
+        pub(crate) struct Counters {
+            $(pub(crate) $name: Counter,)*
+        }
+
+        impl Counters {
+            /// Copies these counters to `metrics`.
+            pub(crate) fn copy_to(&self, metrics: &mut Metrics) {
+                $(metrics.$name = self.$name.get();)*
+            }
+        }
+    };
 }
 
-impl Counters {
-    /// Copies these counters to `metrics`.
-    pub(crate) fn copy_to(&self, metrics: &mut Metrics) {
-        metrics.proposed_items = self.proposed_items.get();
-        metrics.proposed_entries = self.proposed_entries.get();
-        metrics.overloaded = self.overloaded.get();
-        metrics.unknown = self.unknown.get();
-        metrics.applied_entries = self.applied_entries.get();
-        metrics.applied_items = self.applied_items.get();
-        metrics.applied_batches = self.applied_batches.get();
-        metrics.delays = self.delays.get();
-        metrics.elections_won = self.elections_won.get();
-        metrics.snapshots_built = self.snapshots_built.get();
-        metrics.snapshots_sent = self.snapshots_sent.get();
-        metrics.snapshots_installed = self.snapshots_installed.get();
-        metrics.peer_refused = self.peer_refused.get();
-        metrics.refused_by_peers = self.refused_by_peers.get();
-    }
+counters! {
+    proposed_items,
+    proposed_entries,
+    overloaded,
+    unknown,
+    applied_entries,
+    applied_items,
+    elections_won,
+    delays,
+    snapshots_built,
+    snapshots_sent,
+    snapshots_installed,
+    peer_refused,
+    refused_by_peers,
 }
 
 /// Where apply publishes its progress, effects and counters.

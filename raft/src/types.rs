@@ -113,6 +113,7 @@ impl fmt::Display for EncodedCommands {
 pub(crate) struct Replies(pub(crate) Vec<Result<Reply, Rejection>>);
 
 /// A log entry with its encoded record. The same bytes go to the disk and to every peer.
+#[derive(Clone)]
 pub(crate) struct LogEntry {
     leader: CommittedLeaderId,
     index: u64,
@@ -157,12 +158,6 @@ impl RaftEntry for LogEntry {
             EntryPayload::Membership(membership) => Some(membership.clone()),
             EntryPayload::Blank | EntryPayload::Normal(_) => None,
         }
-    }
-}
-
-impl Clone for LogEntry {
-    fn clone(&self) -> Self {
-        Self { leader: self.leader, index: self.index, payload: self.payload.clone(), record: self.record.clone() }
     }
 }
 

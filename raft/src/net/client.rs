@@ -40,11 +40,7 @@ pub(crate) struct ClientFactory {
 
 /// The network client for one member.
 pub(crate) struct RaftClient {
-    timers: Arc<ElectionTimers>,
-    peers: Arc<Peers>,
-    counters: Arc<Counters>,
-    log_end: watch::Receiver<u64>,
-    stop: CancellationToken,
+    shared: ClientFactory,
     target: u64,
     addresses: MemberInfo,
     heartbeat: bool,
@@ -52,17 +48,7 @@ pub(crate) struct RaftClient {
 
 impl ClientFactory {
     pub(crate) fn create_client(&self, target: u64, addresses: &MemberInfo, heartbeat: bool) -> RaftClient {
-        let (peers, counters) = (self.peers.clone(), self.counters.clone());
-        RaftClient {
-            timers: self.timers.clone(),
-            peers,
-            counters,
-            log_end: self.log_end.clone(),
-            stop: self.stop.clone(),
-            target,
-            addresses: addresses.clone(),
-            heartbeat,
-        }
+        RaftClient { shared: self.clone(), target, addresses: addresses.clone(), heartbeat }
     }
 }
 
@@ -81,11 +67,11 @@ impl RaftNetworkFactory<TypeConfig> for ClientFactory {
 impl RaftClient {
     /// Returns the connections and the route. The member may have moved since this client was created.
     fn peer_and_route(&self) -> Result<(PeerConnections, Route), RpcError> {
-        let route = self.peers.route(self.target);
+        let route = self.shared.peers.route(self.target);
         let route = route.ok_or_else(|| unreachable_error("this node belongs to no cluster yet"))?;
-        let peer = match self.peers.get(self.target) {
+        let peer = match self.shared.peers.get(self.target) {
             Some(peer) => peer,
-            None => self.peers.connect(self.target, &self.addresses).map_err(unreachable_error)?,
+            None => self.shared.peers.connect(self.target, &self.addresses).map_err(unreachable_error)?,
         };
         Ok((peer, route))
     }
@@ -99,13 +85,13 @@ impl RaftClient {
     ) -> Result<T, RpcError> {
         match tokio::time::timeout(limit, call).await {
             Ok(Ok(answer)) => {
-                self.peers.refusals.clear(self.target);
+                self.shared.peers.refusals.clear(self.target);
                 Ok(answer)
             }
             Ok(Err(status)) => {
                 if status.code() == Code::FailedPrecondition {
-                    self.counters.refused_by_peers.add(1);
-                    self.peers.refusals.record(self.target, &self.addresses.peer_address, status.message());
+                    self.shared.counters.refused_by_peers.add(1);
+                    self.shared.peers.refusals.record(self.target, &self.addresses.peer_address, status.message());
                 }
                 Err(status_to_rpc_error(&status))
             }
@@ -114,7 +100,7 @@ impl RaftClient {
     }
 
     fn timeout_error(&self, action: RPCTypes, timeout: Duration) -> RpcError {
-        RPCError::Timeout(Timeout { action, id: self.peers.local_node_id(), target: self.target, timeout })
+        RPCError::Timeout(Timeout { action, id: self.shared.peers.local_node_id(), target: self.target, timeout })
     }
 
     /// Sends one append on the control connection.
@@ -131,7 +117,7 @@ impl RaftClient {
         let last = request.entries.last().map(|entry| entry.id()).or(request.prev_log_id);
         let result =
             wire::decode_append_reply(reply.await?, request.prev_log_id, last).map_err(|e| status_to_rpc_error(&e))?;
-        self.peers.check_append_result(self.target, request.vote.leader_id().term, result)
+        self.shared.peers.check_append_result(self.target, request.vote.leader_id().term, result)
     }
 }
 
@@ -213,19 +199,19 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
                 let input = input.inspect(move |request: &AppendEntriesRequest<TypeConfig>| {
                     seen.store(request.vote.leader_id().term, Ordering::Relaxed);
                 });
-                let open = append::open_stream(peer.log, route, input, self.log_end.clone(), limit);
-                let opened = self.stop.run_until_cancelled(open).await;
+                let open = append::open_stream(peer.log, route, input, self.shared.log_end.clone(), limit);
+                let opened = self.shared.stop.run_until_cancelled(open).await;
                 let exchange = opened.ok_or_else(|| unreachable_error("this node stops"))??;
-                let (peers, target) = (self.peers.clone(), self.target);
+                let (peers, target) = (self.shared.peers.clone(), self.target);
                 let replies =
                     exchange.map(move |reply| peers.check_append_result(target, term.load(Ordering::Relaxed), reply?));
-                let replies: BoxStream<'s, _> = Box::pin(replies.take_until(self.stop.cancelled()));
+                let replies: BoxStream<'s, _> = Box::pin(replies.take_until(self.shared.stop.cancelled()));
                 return Ok(replies);
             }
-            if self.timers.is_withholding_heartbeats() {
+            if self.shared.timers.is_withholding_heartbeats() {
                 return Err(unreachable_error("no quorum answers, so the followers may elect another leader"));
             }
-            let limit = self.timers.heartbeat_timeout();
+            let limit = self.shared.timers.heartbeat_timeout();
             let first = futures::StreamExt::next(&mut input).await;
             let answer = match first {
                 Some(request) => Some(self.append_once(request, limit).await?),
@@ -289,11 +275,11 @@ impl RaftNetworkV2<TypeConfig> for RaftClient {
             reply = sent => {
                 // openraft retries without a word, and the reason can be a damaged file here or a full disk there.
                 let vote = reply.inspect_err(|error| {
-                    if self.peers.unsent_snapshots.should_log(self.target) {
+                    if self.shared.peers.unsent_snapshots.should_log(self.target) {
                         tracing::warn!(member = self.target, %error, "snapshot not sent, retrying");
                     }
                 })?;
-                self.counters.snapshots_sent.add(1);
+                self.shared.counters.snapshots_sent.add(1);
                 Ok(SnapshotResponse::new(vote))
             }
         }
