@@ -14,6 +14,7 @@ use sched_core::ids::{RunId, TaskId};
 use sched_core::run::Run;
 use sched_core::tables::{Key, Table, View, keys};
 use sched_core::task::RunOutcome;
+use sched_core::text::hex;
 use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
@@ -120,17 +121,8 @@ type Position = Vec<u8>;
 const POSITION_BYTES: usize = 24;
 
 fn decode_cursor(cursor: &str) -> Result<Position, Status> {
-    let digits: Option<Vec<u8>> = cursor.chars().map(|c| Some(c.to_digit(16)? as u8)).collect();
-    let position: Vec<u8> = digits.ok_or_else(bad_cursor)?.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect();
-    match cursor.len() {
-        0 => Ok(position),
-        len if len == 2 * POSITION_BYTES => Ok(position),
-        _ => Err(bad_cursor()),
-    }
-}
-
-fn encode_cursor(position: &[u8]) -> String {
-    position.iter().map(|byte| format!("{byte:02x}")).collect()
+    let position = data_encoding::HEXLOWER_PERMISSIVE.decode(cursor.as_bytes()).ok();
+    position.filter(|position| matches!(position.len(), 0 | POSITION_BYTES)).ok_or_else(bad_cursor)
 }
 
 #[derive(Default)]
@@ -400,7 +392,7 @@ fn list_all_runs(
         let all = found.len() <= limit;
         for (position, id) in found {
             if page.is_full() {
-                break 'pages encode_cursor(&below);
+                break 'pages hex(&below);
             }
             page.read += 1;
             if let Some(run) = state::read_run(view, id)?.filter(|run| filter.matches(run))
@@ -564,7 +556,7 @@ pub(super) mod tests {
     #[test]
     fn cursors_round_trip_and_invalid_ones_are_rejected() {
         let position = [0, 255, 7, 16].repeat(POSITION_BYTES / 4);
-        assert_eq!(decode_cursor(&encode_cursor(&position)).unwrap(), position);
+        assert_eq!(decode_cursor(&hex(&position)).unwrap(), position);
         assert!(decode_cursor("").unwrap().is_empty());
         for bad in ["z00", "e0", "e0é", "\u{1F600}", &"0".repeat(49), &"é".repeat(24)] {
             assert!(decode_cursor(bad).is_err(), "{bad}");
