@@ -36,7 +36,6 @@ pub use trust::ClusterKeyRecord;
 
 use crate::calendar::CalendarSource;
 use crate::call::Call;
-use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE, Session};
@@ -107,10 +106,7 @@ impl Access {
     /// # Errors
     /// When the tables cannot be read.
     pub fn read(view: &impl View, principal: Principal) -> Result<Result<Self, Rejection>, StorageFault> {
-        Self::read_at(view, principal, || {
-            let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
-            Ok(meta.now)
-        })
+        Self::read_at(view, principal, || Ok(SchedulerMetadata::read(view)?.now))
     }
 
     /// Reads what a caller may do at the given time, which matters only for tokens that expire.
@@ -122,7 +118,7 @@ impl Access {
         match principal {
             Principal::Leader => Ok(Ok(Self::for_leader())),
             Principal::Key { epoch } => {
-                let trust: ClusterKeyRecord = read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default();
+                let trust: ClusterKeyRecord = read_record(view, &Key::Trust)?.unwrap_or_default();
                 Ok(if trust.accepts(epoch) {
                     Ok(Self::with_admin_rights(principal, ADMIN_NAME))
                 } else {
@@ -130,7 +126,7 @@ impl Access {
                 })
             }
             Principal::Token(id) => {
-                let token: Option<AccessToken> = read_record(view, &Key::AccessToken(id), Kind::AccessToken)?;
+                let token: Option<AccessToken> = read_record(view, &Key::AccessToken(id))?;
                 let is_expired = match &token {
                     Some(token) if token.expires_at.is_some() => token.is_expired(now()?),
                     _ => false,
@@ -273,7 +269,7 @@ impl Access {
         if has_all || !self.rights.reaches(namespace) {
             return Ok(has_all);
         }
-        let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
+        let task: Option<Task> = read_record(view, &Key::Task(id))?;
         Ok(task
             .and_then(|task| task.spec.name)
             .is_some_and(|name| self.rights.has_role(Role::Viewer, namespace, Some(&name))))

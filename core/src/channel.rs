@@ -4,11 +4,10 @@
 //! cluster key like all others.
 
 use crate::access::NamespaceRules;
-use crate::codec::Kind;
 use crate::config::Config;
 use crate::error::StorageFault;
 use crate::limits::{CHANNELS_MAX, RECEIVERS_MAX};
-use crate::tables::{Key, Table, View, decode_record, keys, read_record};
+use crate::tables::{Key, View, keys, read_record};
 use crate::text::truncate_for_message;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -103,7 +102,7 @@ impl Channel {
     /// # Errors
     /// The tables cannot be read.
     pub fn read(view: &impl View, name: &str) -> Result<Option<Self>, StorageFault> {
-        read_record(view, &Key::Channel(name), Kind::Channel)
+        read_record(view, &Key::Channel(name))
     }
 
     /// Reads all channels, by name.
@@ -111,9 +110,7 @@ impl Channel {
     /// # Errors
     /// The tables cannot be read.
     pub fn read_all(view: &impl View) -> Result<Vec<Self>, StorageFault> {
-        let (from, to) = keys::Channel::all();
-        let pairs = view.scan(Table::Notices, &from, &to, CHANNELS_MAX)?;
-        pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, Kind::Channel, value)).collect()
+        keys::Channel::prefix().values(view, CHANNELS_MAX)
     }
 }
 

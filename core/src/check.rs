@@ -1,10 +1,10 @@
 //! The invariants of the state, one function each. The check reads the whole state; tests, the simulation and operators run it.
 
-mod access;
+mod audit;
 
-pub use access::check_audit;
+pub use audit::check_audit;
 
-use crate::access::Principal;
+use crate::access::{AccessToken, ClusterKeyRecord, Namespace, Principal, Provider, Secret};
 use crate::apply::{
     failed_job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
 };
@@ -23,9 +23,11 @@ use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready,
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, Session};
 use crate::tables::{
-    Change, GroupCapacity, Key, SchedulerMetadata, Table, TaskList, View, decode_record, decode_run, keys, read_record,
+    Change, GroupCapacity, Key, KeyPrefix, SchedulerMetadata, Table, TaskList, View, decode_record, decode_run, keys,
+    read_record, record_kind,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
+use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// All records of a state, decoded.
@@ -40,17 +42,15 @@ struct State {
     /// By encoded key.
     absent: BTreeMap<Vec<u8>, AbsentWorker>,
     groups: BTreeMap<Vec<u8>, GroupCapacity>,
-    /// Keys of the start logs, with the keys of their expiries.
-    start_logs: BTreeMap<Vec<u8>, Vec<u8>>,
+    start_logs: BTreeMap<Vec<u8>, StartLog>,
     unique_tasks: BTreeMap<Vec<u8>, Vec<TaskId>>,
     queues: BTreeMap<Vec<u8>, QueueCounts>,
-    /// Namespaces and names.
-    calendars: BTreeSet<(String, String)>,
+    calendars: BTreeMap<Vec<u8>, Calendar>,
     calendar_counts: BTreeMap<Vec<u8>, u64>,
-    /// Keys that the calendars with a source need.
-    sources: BTreeSet<Vec<u8>>,
-    access: access::AccessRecords,
-    indexes: BTreeMap<Table, BTreeSet<Vec<u8>>>,
+    tokens: BTreeMap<u64, AccessToken>,
+    task_counts: BTreeMap<Vec<u8>, u64>,
+    /// The keys of each table.
+    indexes: [BTreeSet<Vec<u8>>; Table::ALL.len()],
 }
 
 /// Returns a description of each violated invariant.
@@ -63,12 +63,12 @@ pub fn check(view: &impl View) -> Result<Vec<String>, StorageFault> {
 
 /// Checks that the counters of problems are right, and that a task is reported as failing only while it fails.
 fn check_problems(view: &impl View) -> Result<Vec<String>, StorageFault> {
-    let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let meta = SchedulerMetadata::read(view)?;
     let (mut counts, mut findings) = (ProblemKind::ALL.map(|_| 0), Vec::new());
-    for Problem { id, report, .. } in Problem::scan(view, keys::Problem::all(), usize::MAX)? {
+    for Problem { id, report, .. } in keys::Problem::prefix().values(view, usize::MAX)? {
         counts[id.kind as usize] += 1;
         if let (ProblemKind::Failing | ProblemKind::Missed, Some(task)) = (id.kind, report.task) {
-            let status: Option<TaskStatus> = read_record(view, &Key::Status(task), Kind::TaskStatus)?;
+            let status: Option<TaskStatus> = read_record(view, &Key::Status(task))?;
             let status = status.filter(|status| status.state != TaskState::Terminated);
             if status.is_none_or(|status| id.kind == ProblemKind::Failing && status.failing_since().is_none()) {
                 findings.push(format!("problem {id} is open, but its task is well or gone"));
@@ -100,11 +100,11 @@ impl Checker {
     /// When the tables cannot be read or a record cannot be decoded.
     pub fn apply_change(&mut self, before: &impl View, change: &Change) -> Result<(), StorageFault> {
         match change {
-            Change::Put { table, key, value } => self.0.put(*table, key, value),
-            Change::Delete { table, key } => self.0.delete(*table, key),
+            Change::Put { table, key, value } => self.0.set(*table, key, Some(value)),
+            Change::Delete { table, key } => self.0.set(*table, key, None),
             Change::DeleteRange { table, from, to } => {
                 let gone = before.scan(*table, from, to, usize::MAX)?;
-                gone.iter().try_for_each(|(key, _)| self.0.delete(*table, key))
+                gone.iter().try_for_each(|(key, _)| self.0.set(*table, key, None))
             }
         }
     }
@@ -121,9 +121,8 @@ impl Checker {
 
 type Invariant = fn(&State, &mut Vec<String>);
 
-const INVARIANTS: [Invariant; 31] = [
-    every_record_is_in_its_index,
-    every_index_entry_has_its_record,
+const INVARIANTS: [Invariant; 30] = [
+    indexes_match_records,
     counters_match_records,
     tasks_list_their_unfinished_runs,
     tasks_list_their_lost_runs,
@@ -151,14 +150,16 @@ const INVARIANTS: [Invariant; 31] = [
     calendars_list_their_tasks,
     sources_have_a_status,
     task_list_indexes_match_tasks,
-    access::access_records_are_indexed,
-    access::namespaces_count_their_tasks,
+    access_records_are_indexed,
+    namespaces_count_their_tasks,
 ];
 
 /// Each task and run is in exactly the index entries that its record implies, and each label is indexed.
-fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
+fn indexes_match_records(state: &State, findings: &mut Vec<String>) {
+    let mut expected = BTreeSet::new();
     let mut expect = |key: Key<'_>, what: String| {
-        if !state.has_index_key(&key) {
+        expected.insert((key.table(), key.encode()));
+        if !state.index(key.table()).contains(&key.encode()) {
             findings.push(format!("{what} is missing from table {}", key.table().name()));
         }
     };
@@ -181,27 +182,14 @@ fn every_record_is_in_its_index(state: &State, findings: &mut Vec<String>) {
             expect(Key::Label(&task.spec.namespace, label, value, *id), format!("label {label} of task {id}"));
         }
     }
-}
-
-/// Each index entry belongs to a record.
-fn every_index_entry_has_its_record(state: &State, findings: &mut Vec<String>) {
-    let mut expected: BTreeMap<Table, BTreeSet<Vec<u8>>> = BTreeMap::new();
-    let tasks = state.statuses.iter().flat_map(|(id, status)| {
-        task_index_key(*id, status).into_iter().chain(task_expiry_key(*id, status)).chain(failed_job_key(*id, status))
-    });
-    let runs = state.runs.values().flat_map(|run| run_index_keys(run).into_iter().flatten());
-    for key in tasks.chain(runs) {
-        expected.entry(key.table()).or_default().insert(key.encode());
-    }
     for table in [Table::Waiting, Table::Ready, Table::Running, Table::Ended, Table::Groups] {
-        let empty = BTreeSet::new();
-        let claimed = expected.get(&table).unwrap_or(&empty);
-        for key in state.index(table).difference(claimed) {
-            // Other invariants cover the rest of this table.
-            if table == Table::Groups && keys::Blocked::decode(key).is_none() {
-                continue;
+        // Other invariants cover the rest of the table `Groups`.
+        for key in
+            state.index(table).iter().filter(|key| table != Table::Groups || keys::Blocked::decode(key).is_some())
+        {
+            if !expected.contains(&(table, key.clone())) {
+                findings.push(format!("table {} has entry {key:02x?}, which belongs to no record", table.name()));
             }
-            findings.push(format!("table {} has entry {key:02x?}, which belongs to no record", table.name()));
         }
     }
 }
@@ -229,6 +217,9 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
         ("sessions", meta.sessions, state.sessions.len() as u64),
         ("slots", meta.slots, state.sessions.values().map(|session| session.user_slots()).sum()),
         ("spooled", meta.spool_len(), state.spool.len() as u64),
+        ("tokens", meta.access_tokens, state.tokens.len() as u64),
+        ("namespaces", meta.namespaces, state.keys(keys::Namespace::prefix()).count() as u64),
+        ("secrets", meta.secrets, state.keys(keys::Secret::prefix()).count() as u64),
     ];
     for (name, counted, actual) in counts {
         if counted != actual {
@@ -236,10 +227,8 @@ fn counters_match_records(state: &State, findings: &mut Vec<String>) {
         }
     }
     for (id, status) in &state.statuses {
-        let of_task = |wanted: fn(&RunState) -> bool| {
-            let range = RunId::new(*id, 0)..=RunId::new(*id, u64::MAX);
-            state.runs.range(range).filter(|(_, run)| run.child.is_none() && wanted(&run.state)).count() as u32
-        };
+        let of_task =
+            |wanted: fn(&RunState) -> bool| state.runs_of(*id).filter(|run| wanted(&run.state)).count() as u32;
         let finished = of_task(|s| matches!(s, RunState::Finished));
         let failed = of_task(|s| matches!(s, RunState::Failed | RunState::Terminated));
         if (finished, failed) != (status.finished_kept, status.failed_kept) {
@@ -281,14 +270,8 @@ fn tasks_list_their_unfinished_runs(state: &State, findings: &mut Vec<String>) {
 
 /// A task's list of lost runs is complete and correct.
 fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
-    let mut lost: BTreeMap<TaskId, Vec<u64>> = BTreeMap::new();
-    for (id, run) in &state.runs {
-        if run.state.is_lost() && run.child.is_none() {
-            lost.entry(id.task).or_default().push(id.number);
-        }
-    }
     for (id, status) in &state.statuses {
-        let actual = lost.remove(id).unwrap_or_default();
+        let actual: Vec<_> = state.runs_of(*id).filter(|run| run.state.is_lost()).map(|run| run.id.number).collect();
         if status.lost != actual {
             findings.push(format!("task {id} lists lost runs {:?}, expected {actual:?}", status.lost));
         }
@@ -298,10 +281,9 @@ fn tasks_list_their_lost_runs(state: &State, findings: &mut Vec<String>) {
 /// A task lists exactly its yielding runs that have not ended. Only a live run has the turn.
 fn tasks_list_their_yielding_runs(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
-        let runs = state.runs.range(RunId::new(*id, 0)..=RunId::new(*id, u64::MAX));
-        let runs = runs.filter(|(_, run)| run.origin.yields() && run.child.is_none() && !run.state.is_terminal());
+        let runs = state.runs_of(*id).filter(|run| run.origin.yields() && !run.state.is_terminal());
         let (listed, turn) = (&status.yielding, status.turn);
-        if !runs.map(|(id, _)| &id.number).eq(listed) || turn.is_some_and(|turn| !status.live.contains(&turn)) {
+        if !runs.map(|run| &run.id.number).eq(listed) || turn.is_some_and(|turn| !status.live.contains(&turn)) {
             findings.push(format!("task {id} has wrong yielding runs {listed:?} or turn {turn:?}"));
         }
     }
@@ -460,8 +442,7 @@ fn tokens_list_their_absent_workers(state: &State, findings: &mut Vec<String>) {
         Principal::Leader | Principal::Key { .. } => None,
     };
     let expected: BTreeSet<Vec<u8>> = state.absent.values().filter_map(entry).collect();
-    let listed = state.index(Table::Sessions).iter();
-    if !listed.filter(|key| keys::AbsentOfToken::decode(key).is_some()).eq(&expected) {
+    if !state.keys(keys::AbsentOfToken::prefix()).eq(&expected) {
         findings.push("the index of absent workers by token differs from their records".to_owned());
     }
 }
@@ -534,9 +515,15 @@ fn queues_count_their_jobs(state: &State, findings: &mut Vec<String>) {
 
 /// Each start log is in the index of expiries, once.
 fn start_logs_expire(state: &State, findings: &mut Vec<String>) {
-    let (from, to) = keys::StartLogExpiry::all();
-    let expected: BTreeSet<_> = state.start_logs.values().collect();
-    if !state.index(Table::Groups).range(from..to).eq(expected) {
+    let expected: BTreeSet<_> = state
+        .start_logs
+        .iter()
+        .filter_map(|(key, log)| {
+            let (namespace, group) = keys::StartLog::decode(key)?;
+            Some(Key::StartLogExpiry(log.expires_at(), namespace, group).encode())
+        })
+        .collect();
+    if !state.keys(keys::StartLogExpiry::prefix()).eq(&expected) {
         findings.push("the expiries of start logs differ from the logs".to_owned());
     }
 }
@@ -577,8 +564,7 @@ fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
             }
         }
     }
-    let (from, to) = keys::Dependent::all();
-    if !state.index(Table::Groups).range(from..to).eq(&expected) {
+    if !state.keys(keys::Dependent::prefix()).eq(&expected) {
         findings.push("the index of waiting tasks differs from the tasks".to_owned());
     }
     for (id, status) in &state.statuses {
@@ -619,8 +605,7 @@ fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
             findings.push(format!("task {id} has ended, but still has runs to follow"));
         }
     }
-    let (from, to) = keys::Followed::all();
-    if !state.index(Table::Groups).range(from..to).eq(&expected) {
+    if !state.keys(keys::Followed::prefix()).eq(&expected) {
         findings.push("the runs to follow differ from the lists of the tasks".to_owned());
     }
 }
@@ -631,18 +616,17 @@ fn calendars_list_their_tasks(state: &State, findings: &mut Vec<String>) {
     for (id, status) in &state.statuses {
         for name in calendars_in_use(status) {
             uses.insert(Key::CalendarUse(&status.namespace, name, *id).encode());
-            let known = (status.namespace.clone(), name.clone());
-            if status.next != NextRun::Never && !state.calendars.contains(&known) {
+            let known = Key::Calendar(&status.namespace, name).encode();
+            if status.next != NextRun::Never && !state.calendars.contains_key(&known) {
                 findings.push(format!("task {id} uses calendar {name:?}, which does not exist"));
             }
         }
     }
-    let (from, to) = keys::CalendarUse::all();
-    if !state.index(Table::Calendars).range(from..to).eq(&uses) {
+    if !state.keys(keys::CalendarUse::prefix()).eq(&uses) {
         findings.push("the index of calendar users differs from the tasks".to_owned());
     }
     let mut counts: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
-    for (namespace, _) in &state.calendars {
+    for (namespace, _) in state.calendars.keys().filter_map(|key| keys::Calendar::decode(key)) {
         *counts.entry(Key::CalendarCount(namespace).encode()).or_default() += 1;
     }
     if counts != state.calendar_counts || state.meta.calendars != state.calendars.len() as u64 {
@@ -665,8 +649,9 @@ fn revisions_belong_to_a_task(state: &State, findings: &mut Vec<String>) {
 
 /// Calendars with a source have a source status, and others have none.
 fn sources_have_a_status(state: &State, findings: &mut Vec<String>) {
-    let (from, to) = keys::SourceStatus::all();
-    if !state.index(Table::Calendars).range(from..to).eq(&state.sources) {
+    let with_source = state.calendars.iter().filter(|(_, calendar)| calendar.spec.source.is_some());
+    let with_status = state.keys(keys::SourceStatus::prefix()).map(|key| keys::SourceStatus::decode(key));
+    if !with_status.eq(with_source.map(|(key, _)| keys::Calendar::decode(key))) {
         findings.push("the records of readings differ from the calendars with a source".to_owned());
     }
 }
@@ -695,207 +680,137 @@ fn task_list_indexes_match_tasks(state: &State, findings: &mut Vec<String>) {
     }
 }
 
-/// Tables of which only the keys are kept.
-const INDEXES: [Table; 13] = [
-    Table::Outcomes,
-    Table::Sessions,
-    Table::Waiting,
-    Table::Ready,
-    Table::Running,
-    Table::Ended,
-    Table::Labels,
-    Table::Names,
-    Table::Groups,
-    Table::Calendars,
-    Table::Access,
-    Table::Lists,
-    Table::Revisions,
-];
+/// No token has an id that was not given out yet, and tokens are listed by their expiry and their person.
+fn access_records_are_indexed(state: &State, findings: &mut Vec<String>) {
+    let (meta, tokens) = (&state.meta, &state.tokens);
+    if let Some((newest, _)) = tokens.last_key_value().filter(|(id, _)| **id > meta.last_access_token) {
+        let last = meta.last_access_token;
+        findings.push(format!("token {newest} is newer than the newest one, {last}"));
+    }
+    let expiry = |(id, token): (&u64, &AccessToken)| Some(Key::TokenExpiry(token.expires_at?, *id).encode());
+    let expected: BTreeSet<Vec<u8>> = tokens.iter().filter_map(expiry).collect();
+    if !state.keys(keys::TokenExpiry::prefix()).eq(&expected) {
+        findings.push("the index of expiries differs from the tokens".to_owned());
+    }
+    let people = tokens.iter().filter_map(|(id, token)| Some((*id, token.person.as_ref()?)));
+    let expected: BTreeSet<_> =
+        people.map(|(id, person)| Key::PersonToken(&person.provider, &person.subject, id).encode()).collect();
+    if !state.keys(keys::PersonToken::prefix()).eq(&expected) {
+        findings.push("the index of people differs from the tokens".to_owned());
+    }
+}
+
+/// Each namespace counts its tasks that use its quota.
+fn namespaces_count_their_tasks(state: &State, findings: &mut Vec<String>) {
+    let mut expected: BTreeMap<Vec<u8>, u64> = BTreeMap::new();
+    for status in state.statuses.values().filter(|status| status.uses_task_quota()) {
+        *expected.entry(Key::TaskCount(&status.namespace).encode()).or_default() += 1;
+    }
+    if expected != state.task_counts {
+        let counted = &state.task_counts;
+        findings.push(format!("namespaces count {counted:?} tasks, expected {expected:?}"));
+    }
+}
+
+/// Tables that no invariant concerns. [`check_audit`] and [`check_problems`] read the last two themselves.
+const UNCHECKED_TABLES: [Table; 4] = [Table::Ledger, Table::Requests, Table::Audit, Table::Notices];
+/// Tables without index entries. Their keys need no copy beside the decoded records.
+const RECORD_TABLES: [Table; 5] = [Table::Tasks, Table::Status, Table::Runs, Table::Spool, Table::Meta];
 
 impl State {
     fn read(view: &impl View) -> Result<Self, StorageFault> {
+        const PAGE_SIZE: usize = 1024;
         let mut state = Self::default();
-        // No invariant concerns ledger lines, stored replies and notifications. `check_audit` reads the audit log.
-        for table in Table::ALL
-            .into_iter()
-            .filter(|table| !matches!(table, Table::Ledger | Table::Requests | Table::Audit | Table::Notices))
-        {
-            for_each_record(view, table, |key, value| state.put(table, key, value))?;
+        for table in Table::ALL.into_iter().filter(|table| !UNCHECKED_TABLES.contains(table)) {
+            let mut next = Some(Vec::new());
+            while let Some(from) = next {
+                // The upper bound sorts after all keys, which are shorter.
+                let page = view.scan(table, &from, &[0xff; 2048], PAGE_SIZE)?;
+                for (key, value) in &page {
+                    state.set(table, key, Some(value))?;
+                }
+                next = page.get(PAGE_SIZE - 1).map(|(last, _)| [last.as_slice(), &[0]].concat());
+            }
         }
         Ok(state)
     }
 
-    /// Inserts or replaces a record.
-    fn put(&mut self, table: Table, key: &[u8], value: &[u8]) -> Result<(), StorageFault> {
-        let at = RecordLocation { table, key };
-        match table {
-            Table::Tasks => at.insert(&mut self.tasks, keys::Task::decode, Kind::Task, value)?,
-            Table::Status => at.insert(&mut self.statuses, keys::Task::decode, Kind::TaskStatus, value)?,
-            Table::Runs => at.insert(&mut self.runs, decode_run, Kind::Run, value)?,
-            Table::Spool => at.insert(&mut self.spool, keys::Spool::decode, Kind::SpoolOp, value)?,
-            Table::Sessions if keys::Session::decode(key).is_some() => {
-                at.insert(&mut self.sessions, keys::Session::decode, Kind::Session, value)?;
-            }
-            Table::Sessions if is_in_key_range(key, keys::Absent::all()) => {
-                let absent = decode_record(table, key, Kind::Absent, value)?;
-                self.absent.insert(key.to_vec(), absent);
-            }
-            Table::Groups if is_in_key_range(key, keys::Group::all()) => {
-                let room = decode_record(table, key, Kind::GroupCapacity, value)?;
-                self.groups.insert(key.to_vec(), room);
-            }
-            Table::Groups if is_in_key_range(key, keys::Queue::all()) => {
-                let counts = decode_record(table, key, Kind::QueueCounts, value)?;
-                self.queues.insert(key.to_vec(), counts);
-            }
-            Table::Groups if is_in_key_range(key, keys::UniqueTasks::all()) => {
-                let tasks = decode_record(table, key, Kind::UniqueTasks, value)?;
-                self.unique_tasks.insert(key.to_vec(), tasks);
-            }
-            Table::Groups => {
-                if let Some((namespace, group)) = keys::StartLog::decode(key) {
-                    let log: StartLog = decode_record(table, key, Kind::StartLog, value)?;
-                    let expiry = Key::StartLogExpiry(log.expires_at(), namespace, group);
-                    self.start_logs.insert(key.to_vec(), expiry.encode());
-                }
-            }
-            Table::Calendars => {
-                if let Some((namespace, name)) = keys::Calendar::decode(key) {
-                    let calendar: Calendar = decode_record(table, key, Kind::Calendar, value)?;
-                    let status = Key::SourceStatus(namespace, name).encode();
-                    if calendar.spec.source.is_some() {
-                        self.sources.insert(status);
-                    } else {
-                        self.sources.remove(&status);
-                    }
-                    self.calendars.insert((namespace.to_owned(), name.to_owned()));
-                } else if is_in_key_range(key, keys::CalendarCount::all()) {
-                    let count = decode_record(table, key, Kind::CalendarCount, value)?;
-                    self.calendar_counts.insert(key.to_vec(), count);
-                } else if is_in_key_range(key, keys::SourceStatus::all()) {
-                    let _: SourceStatus = decode_record(table, key, Kind::SourceStatus, value)?;
-                }
-            }
-            Table::Outcomes => drop(decode_record::<OutcomeRecord>(table, key, Kind::Outcomes, value)?),
-            Table::Access => self.access.put(&at, value)?,
-            Table::Meta if key == Key::Meta.encode() => self.meta = decode_record(table, key, Kind::Meta, value)?,
-            Table::Meta if keys::Minute::decode(key).is_some() => {
-                let _: MinuteTotals = decode_record(table, key, Kind::Minute, value)?;
-            }
+    /// Inserts or replaces a record, or deletes it if there is no value.
+    fn set(&mut self, table: Table, key: &[u8], value: Option<&[u8]>) -> Result<(), StorageFault> {
+        let write = Write { table, key, value };
+        match record_kind(table, key) {
+            Some(Kind::Task) if table == Table::Tasks => write.apply(&mut self.tasks, keys::Task::parts(key)?)?,
+            Some(Kind::TaskStatus) => write.apply(&mut self.statuses, keys::Status::parts(key)?)?,
+            Some(Kind::Run) => write.apply(&mut self.runs, keys::Run::parts(key)?)?,
+            Some(Kind::SpoolOp) => write.apply(&mut self.spool, keys::Spool::parts(key)?)?,
+            Some(Kind::Session) => write.apply(&mut self.sessions, keys::Session::parts(key)?)?,
+            Some(Kind::AccessToken) => write.apply(&mut self.tokens, keys::AccessToken::parts(key)?)?,
+            Some(Kind::Absent) => write.apply(&mut self.absent, key.to_vec())?,
+            Some(Kind::GroupCapacity) => write.apply(&mut self.groups, key.to_vec())?,
+            Some(Kind::QueueCounts) => write.apply(&mut self.queues, key.to_vec())?,
+            Some(Kind::UniqueTasks) => write.apply(&mut self.unique_tasks, key.to_vec())?,
+            Some(Kind::StartLog) => write.apply(&mut self.start_logs, key.to_vec())?,
+            Some(Kind::Calendar) => write.apply(&mut self.calendars, key.to_vec())?,
+            Some(Kind::CalendarCount) => write.apply(&mut self.calendar_counts, key.to_vec())?,
+            Some(Kind::TaskCount) => write.apply(&mut self.task_counts, key.to_vec())?,
+            Some(Kind::Meta) => self.meta = write.decode()?.unwrap_or_default(),
+            // No invariant reads these records. They are decoded only to find damage.
+            Some(Kind::SourceStatus) => _ = write.decode::<SourceStatus>()?,
+            Some(Kind::Outcomes) => _ = write.decode::<OutcomeRecord>()?,
+            Some(Kind::Minute) => _ = write.decode::<MinuteTotals>()?,
+            Some(Kind::Namespace) => _ = write.decode::<Namespace>()?,
+            Some(Kind::Secret) => _ = write.decode::<Secret>()?,
+            Some(Kind::Provider) => _ = write.decode::<Provider>()?,
+            Some(Kind::Trust) => _ = write.decode::<ClusterKeyRecord>()?,
             _ => {}
         }
-        if INDEXES.contains(&table) {
-            self.indexes.entry(table).or_default().insert(key.to_vec());
+        let index = &mut self.indexes[table as usize];
+        if value.is_none() {
+            index.remove(key);
+        } else if !RECORD_TABLES.contains(&table) && !UNCHECKED_TABLES.contains(&table) {
+            index.insert(key.to_vec());
         }
         Ok(())
     }
 
-    fn delete(&mut self, table: Table, key: &[u8]) -> Result<(), StorageFault> {
-        let at = RecordLocation { table, key };
-        match table {
-            Table::Tasks => at.remove(&mut self.tasks, keys::Task::decode)?,
-            Table::Status => at.remove(&mut self.statuses, keys::Task::decode)?,
-            Table::Runs => at.remove(&mut self.runs, decode_run)?,
-            Table::Spool => at.remove(&mut self.spool, keys::Spool::decode)?,
-            Table::Sessions if keys::Session::decode(key).is_some() => {
-                at.remove(&mut self.sessions, keys::Session::decode)?
-            }
-            Table::Sessions => drop(self.absent.remove(key)),
-            Table::Groups => {
-                self.groups.remove(key);
-                self.start_logs.remove(key);
-                self.queues.remove(key);
-                self.unique_tasks.remove(key);
-            }
-            Table::Calendars => {
-                if let Some((namespace, name)) = keys::Calendar::decode(key) {
-                    self.calendars.remove(&(namespace.to_owned(), name.to_owned()));
-                    self.sources.remove(&Key::SourceStatus(namespace, name).encode());
-                }
-                self.calendar_counts.remove(key);
-            }
-            Table::Access => self.access.delete(&at)?,
-            Table::Meta if key == Key::Meta.encode() => self.meta = SchedulerMetadata::default(),
-            _ => {}
-        }
-        if let Some(keys) = self.indexes.get_mut(&table) {
-            keys.remove(key);
-            if keys.is_empty() {
-                self.indexes.remove(&table);
-            }
-        }
-        Ok(())
+    /// Returns the runs that a task lists and counts: all except children.
+    fn runs_of(&self, task: TaskId) -> impl Iterator<Item = &Run> {
+        self.runs
+            .range(RunId::new(task, 0)..=RunId::new(task, u64::MAX))
+            .map(|(_, run)| run)
+            .filter(|run| run.child.is_none())
     }
 
     fn index(&self, table: Table) -> &BTreeSet<Vec<u8>> {
-        static EMPTY: BTreeSet<Vec<u8>> = BTreeSet::new();
-        self.indexes.get(&table).unwrap_or(&EMPTY)
+        &self.indexes[table as usize]
     }
 
-    fn has_index_key(&self, key: &Key<'_>) -> bool {
-        self.index(key.table()).contains(&key.encode())
+    /// Returns the stored keys with a prefix, in order.
+    fn keys<Rest>(&self, prefix: KeyPrefix<Rest>) -> impl Iterator<Item = &Vec<u8>> {
+        let index = self.index(prefix.table);
+        let (from, to) = prefix.all();
+        index.range(from..to)
     }
 }
 
-fn is_in_key_range(key: &[u8], (from, to): (Vec<u8>, Vec<u8>)) -> bool {
-    key >= &from[..] && key < &to[..]
-}
-
-/// Location of a record.
-struct RecordLocation<'a> {
+/// A write to one key. Without a value, it deletes the key.
+struct Write<'a> {
     table: Table,
     key: &'a [u8],
+    value: Option<&'a [u8]>,
 }
 
-impl<'a> RecordLocation<'a> {
-    fn decode<K>(&self, decode: fn(&'a [u8]) -> Option<K>) -> Result<K, StorageFault> {
-        decode(self.key)
-            .ok_or_else(|| StorageFault::Inconsistent(format!("invalid key in table {}", self.table.name())))
+impl Write<'_> {
+    fn decode<T: DeserializeOwned>(&self) -> Result<Option<T>, StorageFault> {
+        self.value.map(|value| decode_record(self.table, self.key, value)).transpose()
     }
 
-    fn insert<K: Ord, T: serde::de::DeserializeOwned>(
-        &self,
-        into: &mut BTreeMap<K, T>,
-        decode: fn(&'a [u8]) -> Option<K>,
-        kind: Kind,
-        value: &[u8],
-    ) -> Result<(), StorageFault> {
-        let record = decode_record(self.table, self.key, kind, value)?;
-        into.insert(self.decode(decode)?, record);
+    /// Inserts, replaces or removes the decoded record in a map.
+    fn apply<K: Ord, T: DeserializeOwned>(&self, records: &mut BTreeMap<K, T>, id: K) -> Result<(), StorageFault> {
+        match self.decode()? {
+            Some(record) => records.insert(id, record),
+            None => records.remove(&id),
+        };
         Ok(())
-    }
-
-    fn remove<K: Ord, T>(
-        &self,
-        from: &mut BTreeMap<K, T>,
-        decode: fn(&'a [u8]) -> Option<K>,
-    ) -> Result<(), StorageFault> {
-        from.remove(&self.decode(decode)?);
-        Ok(())
-    }
-}
-
-/// Reads a table page by page.
-fn for_each_record(
-    view: &impl View,
-    table: Table,
-    mut each: impl FnMut(&[u8], &[u8]) -> Result<(), StorageFault>,
-) -> Result<(), StorageFault> {
-    const PAGE_SIZE: usize = 1024;
-    // Sorts after all keys, which are shorter.
-    let to = vec![0xff; 2048];
-    let mut from = Vec::new();
-    loop {
-        let page = view.scan(table, &from, &to, PAGE_SIZE)?;
-        for (key, value) in &page {
-            each(key, value)?;
-        }
-        match page.last() {
-            Some((last, _)) if page.len() == PAGE_SIZE => {
-                from = last.clone();
-                from.push(0);
-            }
-            _ => return Ok(()),
-        }
     }
 }

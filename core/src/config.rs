@@ -3,7 +3,6 @@
 //! Defaults are settled when a task is accepted: a changed default changes no existing task. Only the default channels hold for all
 //! tasks at once.
 
-use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, View, read_record};
@@ -54,7 +53,7 @@ impl Config {
     /// # Errors
     /// When the table cannot be read.
     pub fn read(view: &impl View) -> Result<Self, StorageFault> {
-        Ok(read_record(view, &Key::Config, Kind::Config)?.unwrap_or_default())
+        Ok(read_record(view, &Key::Config)?.unwrap_or_default())
     }
 
     /// Changes a setting. Values are written as in a task document.

@@ -2,11 +2,10 @@
 
 use crate::access::NamespaceRules;
 use crate::calendar::CALENDAR_END_WARNING_MS;
-use crate::codec::Kind;
 use crate::command::{SpoolAction, SpoolOp};
 use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
-use crate::ids::{RunId, SessionId, TaskId};
+use crate::ids::{RunId, TaskId};
 use crate::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent};
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::rate::StartLog;
@@ -82,8 +81,8 @@ pub fn explain_task(
     id: TaskId,
     ahead: &NextOccurrenceFacts,
 ) -> Result<Option<Vec<String>>, StorageFault> {
-    let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
-    let status: Option<TaskStatus> = read_record(view, &Key::Status(id), Kind::TaskStatus)?;
+    let task: Option<Task> = read_record(view, &Key::Task(id))?;
+    let status: Option<TaskStatus> = read_record(view, &Key::Status(id))?;
     let Some((task, status)) = task.zip(status) else {
         return Ok(None);
     };
@@ -117,7 +116,7 @@ pub fn explain_task(
 /// When the tables cannot be read.
 pub fn is_waiting(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
     for number in &status.live {
-        let run: Option<Run> = read_record(view, &Key::Run(RunId::new(id, *number)), Kind::Run)?;
+        let run: Option<Run> = read_record(view, &Key::Run(RunId::new(id, *number)))?;
         if run.is_some_and(|run| run.state.current_attempt_and_session().is_some() || run.state == RunState::Expanded) {
             return Ok(false);
         }
@@ -134,7 +133,7 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
         }
         return Ok(());
     }
-    let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let meta = SchedulerMetadata::read(view)?;
     if let Some(message) = &meta.shutdown {
         let why = if message.is_empty() { String::new() } else { format!(" ({message})") };
         lines.push(format!("The scheduler is shut down{why}. No new runs start until `schedcli start`."));
@@ -170,9 +169,9 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
 }
 
 fn is_dequeue_spooled(view: &impl View, id: TaskId) -> Result<bool, StorageFault> {
-    let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let meta = SchedulerMetadata::read(view)?;
     for seq in (meta.spool_head..meta.spool_tail).rev().take(SEARCHED_SPOOL_OPERATIONS_MAX) {
-        let op: Option<SpoolOp> = read_record(view, &Key::Spool(seq), Kind::SpoolOp)?;
+        let op: Option<SpoolOp> = read_record(view, &Key::Spool(seq))?;
         if op.is_some_and(|op| matches!(op.action, SpoolAction::Dequeue { task, .. } if task == id)) {
             return Ok(true);
         }
@@ -271,7 +270,7 @@ fn explain_history(
 ) -> Result<(), StorageFault> {
     let (from, to) = keys::Ledger::with(id).all();
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, DESCRIBED_ITEMS_MAX)? {
-        let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
+        let line: LedgerLine = decode_record(Table::Ledger, &key, &value)?;
         lines.push(explain_ledger_line(line.fact));
     }
     let (finished, failed) = (status.finished, status.failed);
@@ -332,7 +331,7 @@ fn last_failure(view: &impl View, id: TaskId, status: &TaskStatus) -> Result<Opt
 /// # Errors
 /// When the tables cannot be read.
 pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, StorageFault> {
-    let Some(run) = read_record::<Run>(view, &Key::Run(id), Kind::Run)? else {
+    let Some(run) = read_record::<Run>(view, &Key::Run(id))? else {
         return Ok(None);
     };
     let origin = match run.origin {
@@ -388,7 +387,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
                 if attempt.is_prefetched {
                     lines.push("The worker had no free slot and prefetched it, so it may still wait there.".to_owned());
                 }
-                let session = read_record::<Session>(view, &Key::Session(session), Kind::Session)?;
+                let session = read_record::<Session>(view, &Key::Session(session))?;
                 if let Some(no_contact) = session.and_then(|session| session.no_contact_message()) {
                     let lease = crate::schedule::format_duration(attempt.lease_ms);
                     let then = if attempt.at_most_once {
@@ -441,7 +440,7 @@ fn explain_children(view: &impl View, parent: &Run, lines: &mut Vec<String>) -> 
     }
     let limit = lines.len() + DESCRIBED_ITEMS_MAX;
     for number in children.numbers() {
-        let child = read_record::<Run>(view, &Key::Run(RunId::new(parent.id.task, number)), Kind::Run)?;
+        let child = read_record::<Run>(view, &Key::Run(RunId::new(parent.id.task, number)))?;
         let Some(child) = child.filter(|child| child.state != RunState::Finished) else {
             continue;
         };
@@ -499,7 +498,8 @@ fn explain_failure(run: &Run, lines: &mut Vec<String>) {
 }
 
 fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
-    let (mut sessions, wanted) = (load_sessions(view)?, describe_worker_requirements(run));
+    let mut sessions = keys::Session::prefix().records::<Session>(view, WORKERS_MAX)?;
+    let wanted = describe_worker_requirements(run);
     if sessions.is_empty() {
         return Ok(format!("{wanted}: no worker is connected"));
     }
@@ -520,15 +520,15 @@ fn explain_ready_run(view: &impl View, run: &Run) -> Result<String, StorageFault
         return Ok(format!("{wanted}: none of the connected workers ({}) matches{dedicated}", sessions.len()));
     }
     let (mut all, mut free, mut drained) = (0, 0, Vec::new());
-    for (id, session) in fit {
+    for (key, session) in fit {
         all += 1;
-        if read_record::<DrainedWorker>(view, &Key::Drained(&session.worker), Kind::Drained)?.is_some() {
+        if read_record::<DrainedWorker>(view, &Key::Drained(&session.worker))?.is_some() {
             drained.push(session.worker.as_str());
             continue;
         }
-        let (from, to) = keys::Running::with(*id).all();
+        let held = keys::Running::with(keys::Session::parts(key)?);
         let slots = usize::try_from(session.slots).unwrap_or(usize::MAX);
-        free += u32::from(!session.closing && view.scan(Table::Running, &from, &to, slots)?.len() < slots);
+        free += u32::from(!session.closing && held.scan(view, slots)?.len() < slots);
     }
     let when = match NamespaceRules::read(view, &run.namespace)?.running_max {
         Some(most) => format!("when its namespace has fewer running runs than its limit of {most}"),
@@ -578,26 +578,15 @@ pub fn describe_worker_requirements(run: &Run) -> String {
     text
 }
 
-fn load_sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, StorageFault> {
-    let (from, to) = keys::Session::all();
-    let mut found = Vec::new();
-    for (key, value) in view.scan(Table::Sessions, &from, &to, WORKERS_MAX)? {
-        if let Some(id) = keys::Session::decode(&key) {
-            found.push((id, decode_record(Table::Sessions, &key, Kind::Session, &value)?));
-        }
-    }
-    Ok(found)
-}
-
 fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFault> {
     let Some(group) = &run.policy.group else {
         return Ok("It waits for capacity in its group.".to_owned());
     };
     let key = Key::Group(&run.namespace, &group.name);
-    let room: GroupCapacity = read_record(view, &key, Kind::GroupCapacity)?.unwrap_or_default();
+    let room: GroupCapacity = read_record(view, &key)?.unwrap_or_default();
     if let Some((name, rate)) = run.rate().filter(|_| room.taken < u64::from(group.limit)) {
-        let meta: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
-        let log: Option<StartLog> = read_record(view, &Key::StartLog(&run.namespace, name), Kind::StartLog)?;
+        let meta = SchedulerMetadata::read(view)?;
+        let log: Option<StartLog> = read_record(view, &Key::StartLog(&run.namespace, name))?;
         return Ok(match log.and_then(|log| log.held_until()).filter(|until| *until > meta.now) {
             Some(until) => format!("It waits with its group {name:?} until {until}, because of a Retry-After."),
             None => format!(
@@ -606,8 +595,7 @@ fn explain_blocked_run(view: &impl View, run: &Run) -> Result<String, StorageFau
             ),
         });
     }
-    let (from, to) = keys::Blocked::with(&run.namespace).with(&group.name).all();
-    let first = view.scan(Table::Groups, &from, &to, 1)?.pop();
+    let first = keys::Blocked::with(&run.namespace).with(&group.name).scan(view, 1)?.pop();
     let behind = match first.and_then(|(key, _)| crate::tables::decode_run(&key)) {
         Some(first) if room.taken < u64::from(group.limit) => {
             format!(" Run {first} is ahead of it, with a lower limit.")

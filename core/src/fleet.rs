@@ -1,6 +1,5 @@
 //! The workers of a run on each worker: which ones get a child, and why one cannot take its child.
 
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::SessionId;
 use crate::limits;
@@ -8,7 +7,7 @@ use crate::plan::WorkerRequirements;
 use crate::reason::{AbsenceKind, WorkerAbsence};
 use crate::run::Run;
 use crate::session::{AbsentWorker, DrainedWorker, Session};
-use crate::tables::{Key, Table, View, decode_record, keys, read_record};
+use crate::tables::{Key, View, keys, read_record};
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
 
@@ -33,15 +32,15 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
         }))
     };
     let absent_since = |since: Timestamp| absence(AbsenceKind::Disconnected(since));
-    if read_record::<DrainedWorker>(view, &Key::Drained(worker), Kind::Drained)?.is_some() {
+    if read_record::<DrainedWorker>(view, &Key::Drained(worker))?.is_some() {
         return absence(AbsenceKind::Drained);
     }
-    let session: Option<Session> = match read_record(view, &Key::Worker(worker), Kind::WorkerEntry)? {
-        Some(id) => read_record(view, &Key::Session(id), Kind::Session)?,
+    let session: Option<Session> = match read_record(view, &Key::Worker(worker))? {
+        Some(id) => read_record(view, &Key::Session(id))?,
         None => None,
     };
     let Some(session) = session else {
-        return match read_record::<AbsentWorker>(view, &Key::Absent(worker), Kind::Absent)? {
+        return match read_record::<AbsentWorker>(view, &Key::Absent(worker))? {
             Some(absent) => absent_since(absent.since),
             None => absence(AbsenceKind::Left),
         };
@@ -59,10 +58,7 @@ pub fn find_worker_absence(view: &impl View, run: &Run) -> Result<Option<WorkerA
 /// # Errors
 /// When the tables cannot be read.
 pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFault> {
-    let (from, to) = keys::Absent::all();
-    let pairs = view.scan(Table::Sessions, &from, &to, WORKERS_READ_MAX)?;
-    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Absent, value);
-    pairs.iter().map(decode).collect()
+    keys::Absent::prefix().values(view, WORKERS_READ_MAX)
 }
 
 /// Returns the names of the workers that get a child of a parent. Of too many, it returns one more than the limit, so that the run fails.
@@ -71,10 +67,8 @@ pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFaul
 /// When the tables cannot be read.
 pub fn select_workers(view: &impl View, parent: &Run) -> Result<BTreeSet<String>, StorageFault> {
     let mut known: Vec<Session> = absent_workers(view)?.into_iter().map(|absent| absent.session).collect();
-    let (from, to) = keys::Session::all();
-    for (key, value) in view.scan(Table::Sessions, &from, &to, WORKERS_READ_MAX)? {
-        let session: Session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
-        let newest: Option<SessionId> = read_record(view, &Key::Worker(&session.worker), Kind::WorkerEntry)?;
+    for (key, session) in keys::Session::prefix().records::<Session>(view, WORKERS_READ_MAX)? {
+        let newest: Option<SessionId> = read_record(view, &Key::Worker(&session.worker))?;
         if newest == keys::Session::decode(&key) && (!session.closing || session.is_remembered()) {
             known.push(session);
         }

@@ -7,7 +7,6 @@
 //! [`RunState::Pending(Needing)`] only once its needs are the next obstacle. Tasks name each other, so a task that is enqueued again under its
 //! name is needed again.
 
-use crate::codec::Kind;
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
@@ -17,7 +16,7 @@ use crate::reason::{NeedProgress, NeedSummary};
 use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
-use crate::tables::{Key, View, decode_run, decode_trailing_task_id, keys, read_record};
+use crate::tables::{Key, View, decode_run, keys, read_record};
 use crate::task::{
     NextRun, OccurrenceOutcome, ScheduleKind, Task, TaskState, TaskStatus, catch_panic, compile_schedule,
 };
@@ -65,7 +64,7 @@ impl PairingInputs<'_> {
     ) -> Result<Option<String>, StorageFault> {
         let (mut pairs, at) = (Vec::new(), self.time_before_jitter(own, at)?);
         for name in &own.1.policy.needs {
-            let task = read_record(view, &Key::Name(&own.1.namespace, name), Kind::NameEntry)?;
+            let task = read_record(view, &Key::Name(&own.1.namespace, name))?;
             pairs.push(match self.find_occurrence(view, at, task.unwrap_or(TaskId(0)))?.at {
                 Some(at) => format!("{name} at {at}"),
                 None if task.is_none() => format!("{name} (no such task, so the run will fail)"),
@@ -122,7 +121,7 @@ pub fn plan_release(
     inputs: &mut PairingInputs<'_>,
     id: RunId,
 ) -> Result<Option<Command>, StorageFault> {
-    let run = read_record::<Run>(view, &Key::Run(id), Kind::Run)?;
+    let run = read_record::<Run>(view, &Key::Run(id))?;
     let run = run.filter(|run| run.has_unmet_needs() && !run.state.is_terminal());
     let Some((run, (task, status))) = run.zip(read_task(view, id.task)?) else {
         return Ok(None);
@@ -144,8 +143,8 @@ pub fn plan_release(
 }
 
 fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, TaskStatus)>, StorageFault> {
-    let task = read_record(view, &Key::Task(id), Kind::Task)?;
-    Ok(task.zip(read_record(view, &Key::Status(id), Kind::TaskStatus)?))
+    let task = read_record(view, &Key::Task(id))?;
+    Ok(task.zip(read_record(view, &Key::Status(id))?))
 }
 
 /// Returns the tasks that need the task with a name, also after that one was dequeued.
@@ -153,9 +152,7 @@ fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, TaskStatus)>,
 /// # Errors
 /// When the tables cannot be read.
 pub fn needing_tasks(view: &impl View, namespace: &str, name: &str) -> Result<Vec<TaskId>, StorageFault> {
-    let (first, last) = (Key::NeededBy(namespace, name, TaskId(0)), Key::NeededBy(namespace, name, TaskId(u64::MAX)));
-    let keys = view.scan(first.table(), &first.encode(), &last.encode(), limits::DEPENDENTS_MAX as usize)?;
-    Ok(keys.iter().filter_map(|(key, _)| decode_trailing_task_id(key)).collect())
+    keys::NeededBy::with(namespace).with(name).ids(view, limits::DEPENDENTS_MAX as usize)
 }
 
 /// Returns the runs that have met a run's needs or, before its release, those of the needed occurrences that exist.
@@ -181,7 +178,7 @@ fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> 
     }
     ids.sort_unstable();
     for id in ids.into_iter().rev() {
-        let run = read_record::<Run>(view, &Key::Run(id), Kind::Run)?;
+        let run = read_record::<Run>(view, &Key::Run(id))?;
         if let Some(run) = run.filter(|run| !matches!(run.origin, RunOrigin::Manual(_))) {
             return Ok(Some(run));
         }
@@ -207,7 +204,7 @@ pub(crate) fn read_need_states<'a>(
     status: &'a TaskStatus,
 ) -> Result<Vec<NeedState<'a>>, StorageFault> {
     let read = |(name, need): (&'a String, &Need)| {
-        let status = read_record::<TaskStatus>(view, &Key::Status(need.task), Kind::TaskStatus)?;
+        let status = read_record::<TaskStatus>(view, &Key::Status(need.task))?;
         let status =
             status.filter(|status| status.kind == ScheduleKind::Periodic && status.state != TaskState::Terminated);
         let (need, run) = (*need, find_run(view, need)?);
@@ -266,7 +263,7 @@ impl NeedState<'_> {
 
 /// Adds the needs of a run that waits for them, their repairs, and the end of the wait.
 pub(crate) fn explain_wait(view: &impl View, run: &Run, lines: &mut Vec<String>) -> Result<(), StorageFault> {
-    let status = read_record::<TaskStatus>(view, &Key::Status(run.id.task), Kind::TaskStatus)?;
+    let status = read_record::<TaskStatus>(view, &Key::Status(run.id.task))?;
     let Some(status) = status.filter(|_| run.has_unmet_needs() && !run.state.is_terminal()) else {
         return Ok(());
     };

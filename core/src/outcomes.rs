@@ -7,7 +7,6 @@
 //! `apply` knows only the first and the last of several missed or closed occurrences. Such a *range* has a record of its own, and the
 //! outcome of a single occurrence takes precedence over it.
 
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::TaskId;
 use crate::tables::{Key, Pair, Table, View, decode_record, keys, read_record};
@@ -100,9 +99,8 @@ impl OutcomeRecord {
 }
 
 fn decode((key, value): &Pair) -> Result<(Timestamp, OutcomeRecord), StorageFault> {
-    let (_, _, until) =
-        keys::Outcomes::decode(key).ok_or_else(|| StorageFault::Inconsistent("invalid key of outcomes".into()))?;
-    Ok((until, decode_record(Table::Outcomes, key, Kind::Outcomes, value)?))
+    let (_, _, until) = keys::Outcomes::parts(key)?;
+    Ok((until, decode_record(Table::Outcomes, key, value)?))
 }
 
 /// Returns the first record of spans or of a range that reaches `at`, with the instant in its key.
@@ -113,8 +111,7 @@ pub(crate) fn find_record(
     at: Timestamp,
 ) -> Result<Option<(Timestamp, OutcomeRecord)>, StorageFault> {
     if !is_range {
-        let newest: Option<OutcomeRecord> =
-            read_record(view, &Key::Outcomes(task, false, Timestamp::MAX), Kind::Outcomes)?;
+        let newest: Option<OutcomeRecord> = read_record(view, &Key::Outcomes(task, false, Timestamp::MAX))?;
         let has_begun = |record: &OutcomeRecord| record.spans.first().is_some_and(|span| span.0 <= at.as_millis());
         if newest.as_ref().is_none_or(has_begun) {
             return Ok(newest.map(|record| (Timestamp::MAX, record)));

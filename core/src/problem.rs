@@ -4,7 +4,6 @@
 //! those that depend on time or on connections, and proposes them. A receiver hears of a problem when it opens, each day, and when it closes.
 
 use crate::channel::{Channel, default_channels};
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::ids::TaskId;
@@ -174,7 +173,7 @@ impl Problem {
     /// # Errors
     /// The tables cannot be read.
     pub fn read(view: &impl View, id: &ProblemId) -> Result<Option<Self>, StorageFault> {
-        read_record(view, &id.key(), Kind::Problem)
+        read_record(view, &id.key())
     }
 
     /// Reads the first problems in a range of keys.
@@ -183,7 +182,7 @@ impl Problem {
     /// The tables cannot be read.
     pub fn scan(view: &impl View, (from, to): (Vec<u8>, Vec<u8>), limit: usize) -> Result<Vec<Self>, StorageFault> {
         let pairs = view.scan(Table::Notices, &from, &to, limit)?;
-        pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, Kind::Problem, value)).collect()
+        pairs.iter().map(|(key, value)| decode_record(Table::Notices, key, value)).collect()
     }
 
     /// Reads the first problems that the failures of a queue have opened ([`ProblemId::for_task`]).
@@ -229,7 +228,7 @@ impl Problem {
         let namespace = &self.id.namespace;
         let mut receivers = match self.report.task {
             None => find_receivers(view, namespace, &[])?,
-            Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task), Kind::TaskStatus)? {
+            Some(task) => match read_record::<TaskStatus>(view, &Key::Status(task))? {
                 Some(status) => find_receivers(view, namespace, &status.policy.notify)?,
                 None => self.receivers.clone(),
             },

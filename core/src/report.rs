@@ -3,7 +3,6 @@
 //! A report copies what it needs from its task and run, because retention may delete those before anyone reads it. Like a
 //! [reason](crate::reason), it holds values, which [`crate::wording`] turns into English.
 
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::ledger::MissedRange;
@@ -116,7 +115,7 @@ impl Report {
     /// # Errors
     /// The tables cannot be read.
     pub fn for_task(view: &impl View, id: TaskId, incident: Incident) -> Result<Self, StorageFault> {
-        let task: Option<Task> = read_record(view, &Key::Task(id), Kind::Task)?;
+        let task: Option<Task> = read_record(view, &Key::Task(id))?;
         let (job_title, name) = task.map(|task| (task.spec.job_title(), task.spec.name)).unwrap_or_default();
         Ok(Self { incident, name, job_title, task: Some(id), ..Self::default() })
     }

@@ -1,6 +1,5 @@
 //! Earlier definitions of a task. Each is the [`Task`] record that a change has replaced, so a task that never changes has none.
 
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::TaskId;
 use crate::limits::REVISIONS_MAX;
@@ -20,7 +19,7 @@ pub fn read_revisions(view: &impl View, id: TaskId, task: &Task) -> Result<Vec<(
         let Some(value) = view.get(Table::Revisions, &key)? else {
             break;
         };
-        revisions.push((decode_record(Table::Revisions, &key, Kind::Task, &value)?, value.len()));
+        revisions.push((decode_record(Table::Revisions, &key, &value)?, value.len()));
     }
     Ok(revisions)
 }

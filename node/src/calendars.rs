@@ -4,7 +4,6 @@ use crate::state;
 use crate::zones::SystemZones;
 use sched_core::StorageFault;
 use sched_core::calendar::{Calendar, CalendarSpec};
-use sched_core::codec::Kind;
 use sched_core::explain::NextOccurrenceFacts;
 use sched_core::needs::PairingInputs;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Zones};
@@ -65,7 +64,7 @@ fn compile_calendar(
     namespace: &str,
     name: &str,
 ) -> Result<ClosedTimes, StorageFault> {
-    let calendar: Option<Calendar> = read_record(view, &Key::Calendar(namespace, name), Kind::Calendar)?;
+    let calendar: Option<Calendar> = read_record(view, &Key::Calendar(namespace, name))?;
     let Some(Calendar { spec, .. }) = calendar else {
         return Ok(ClosedTimes::default());
     };

@@ -4,7 +4,6 @@ use crate::clock;
 use crate::keys::Keys;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use sched_core::access::ClusterKeyRecord;
-use sched_core::codec::Kind;
 use sched_core::tables::{Key, View, read_record};
 use sched_raft::enroll;
 use sched_trust::{ClusterKey, KeyHash, PlaintextHandler, TrustAnchor, WebCertificate};
@@ -84,7 +83,7 @@ async fn sync_keys(shared: &Arc<SharedNodeState>) -> Result<io::Result<bool>, to
 }
 
 fn read_valid_keys_record(view: &impl View) -> ClusterKeyRecord {
-    read_record(view, &Key::Trust, Kind::Trust).or_stop().unwrap_or_default()
+    read_record(view, &Key::Trust).or_stop().unwrap_or_default()
 }
 
 /// Gets the cluster keys from the leader, which knows this node by its own key.

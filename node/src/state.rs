@@ -3,7 +3,6 @@
 use sched_core::StorageFault;
 use sched_core::access::{AccessToken, ClusterKeyRecord, Namespace, Provider, Secret};
 use sched_core::calendar::SourceStatus;
-use sched_core::codec::Kind;
 use sched_core::command::SpoolOp;
 use sched_core::ids::{RunId, SessionId, TaskId, TaskRef};
 use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX, PROVIDERS_MAX};
@@ -31,28 +30,23 @@ const SECRETS_PER_PAGE: usize = 100;
 
 /// Returns the state's counters and flags.
 pub(crate) fn read_counters_and_flags(view: &impl View) -> Result<SchedulerMetadata, StorageFault> {
-    Ok(read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default())
+    SchedulerMetadata::read(view)
 }
 
 /// Returns the record of an access token.
 pub(crate) fn access_token(view: &impl View, id: u64) -> Result<Option<AccessToken>, StorageFault> {
-    read_record(view, &Key::AccessToken(id), Kind::AccessToken)
+    read_record(view, &Key::AccessToken(id))
 }
 
 /// Returns all identity providers by name.
 pub(crate) fn providers(view: &impl View) -> Result<BTreeMap<String, Provider>, StorageFault> {
-    let (from, to) = keys::Provider::all();
-    let decode = |(key, value): (Vec<u8>, Vec<u8>)| {
-        let name =
-            keys::Provider::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of a provider".into()))?;
-        Ok((name.to_owned(), decode_record(Table::Access, &key, Kind::Provider, &value)?))
-    };
-    view.scan(Table::Access, &from, &to, PROVIDERS_MAX)?.into_iter().map(decode).collect()
+    let records = keys::Provider::prefix().records(view, PROVIDERS_MAX)?;
+    records.into_iter().map(|(key, provider)| Ok((keys::Provider::parts(&key)?.to_owned(), provider))).collect()
 }
 
 /// Returns the encrypted client secret of an identity provider.
 pub(crate) fn client_secret(view: &impl View, provider: &str) -> Result<Option<Secret>, StorageFault> {
-    read_record(view, &Key::Secret(Provider::SECRET_NAMESPACE, provider), Kind::Secret)
+    read_record(view, &Key::Secret(Provider::SECRET_NAMESPACE, provider))
 }
 
 /// Describes the newest tokens that can be used, one in each line. A last line counts those that were not read.
@@ -62,7 +56,7 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
     let pairs = view.scan_back(Table::Access, &from, &to, DESCRIBED_TOKENS_MAX)?;
     let mut lines = Vec::new();
     for (key, value) in &pairs {
-        let token: AccessToken = decode_record(Table::Access, key, Kind::AccessToken, value)?;
+        let token: AccessToken = decode_record(Table::Access, key, value)?;
         if !token.is_expired(meta.now) && token.exchange.is_none_or(|terms| terms.uses_left > 0) {
             let (id, role) = (keys::AccessToken::decode(key).unwrap_or_default(), token.rights.role);
             let AccessToken { name, by, created_at, .. } = token;
@@ -80,7 +74,7 @@ pub(crate) fn describe_valid_tokens(view: &impl View) -> Result<Vec<String>, Sto
 
 /// Returns the record of cluster keys.
 pub(crate) fn read_cluster_key_record(view: &impl View) -> Result<ClusterKeyRecord, StorageFault> {
-    Ok(read_record(view, &Key::Trust, Kind::Trust)?.unwrap_or_default())
+    Ok(read_record(view, &Key::Trust)?.unwrap_or_default())
 }
 
 /// Calls `visit` with the key and the record of each secret in a range of keys.
@@ -92,7 +86,7 @@ pub(crate) fn for_each_secret(
     loop {
         let page = view.scan(Table::Access, &from, &to, SECRETS_PER_PAGE)?;
         for (key, value) in &page {
-            visit(key, decode_record(Table::Access, key, Kind::Secret, value)?)?;
+            visit(key, decode_record(Table::Access, key, value)?)?;
         }
         match page.last() {
             Some((last, _)) if page.len() == SECRETS_PER_PAGE => from = [last.as_slice(), &[0]].concat(),
@@ -103,29 +97,29 @@ pub(crate) fn for_each_secret(
 
 /// Returns a task's definition.
 pub(crate) fn task(view: &impl View, id: TaskId) -> Result<Option<Task>, StorageFault> {
-    read_record(view, &Key::Task(id), Kind::Task)
+    read_record(view, &Key::Task(id))
 }
 
 /// Returns a task's run-time state.
 pub(crate) fn read_task_status(view: &impl View, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
-    read_record(view, &Key::Status(id), Kind::TaskStatus)
+    read_record(view, &Key::Status(id))
 }
 
 /// Returns a session.
 pub(crate) fn session(view: &impl View, id: SessionId) -> Result<Option<Session>, StorageFault> {
-    read_record(view, &Key::Session(id), Kind::Session)
+    read_record(view, &Key::Session(id))
 }
 
 /// Returns a run.
 pub(crate) fn read_run(view: &impl View, id: RunId) -> Result<Option<Run>, StorageFault> {
-    read_record(view, &Key::Run(id), Kind::Run)
+    read_record(view, &Key::Run(id))
 }
 
 /// Returns the newest run of the same task with a lower number that is no child.
 pub(crate) fn run_before(view: &impl View, mut id: RunId) -> Result<Option<Run>, StorageFault> {
     let (first, _) = Key::task_runs_range(id.task, 0);
     while let Some((key, value)) = view.scan_back(Table::Runs, &first, &Key::Run(id).encode(), 1)?.pop() {
-        let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
+        let run: Run = decode_record(Table::Runs, &key, &value)?;
         let Some(parent) = run.parent() else {
             return Ok(Some(run));
         };
@@ -138,35 +132,28 @@ pub(crate) fn run_before(view: &impl View, mut id: RunId) -> Result<Option<Run>,
 
 /// Returns an operation in the spool.
 pub(crate) fn spool_op(view: &impl View, seq: u64) -> Result<Option<SpoolOp>, StorageFault> {
-    read_record(view, &Key::Spool(seq), Kind::SpoolOp)
+    read_record(view, &Key::Spool(seq))
 }
 
 /// Returns the id of a task that is given by id or name.
 pub(crate) fn resolve_task(view: &impl View, task: &TaskRef) -> Result<Option<TaskId>, StorageFault> {
     match task {
         TaskRef::Id(id) => Ok(Some(*id)),
-        TaskRef::Name { namespace, name } => read_record(view, &Key::Name(namespace, name), Kind::NameEntry),
+        TaskRef::Name { namespace, name } => read_record(view, &Key::Name(namespace, name)),
     }
 }
 
 /// Returns all live sessions, one per worker.
 pub(crate) fn sessions(view: &impl View) -> Result<Vec<(SessionId, Session)>, StorageFault> {
-    let (from, to) = keys::Session::all();
-    let mut found = Vec::new();
-    for (key, value) in view.scan(Table::Sessions, &from, &to, SCANNED_RECORDS_MAX)? {
-        let session = decode_record(Table::Sessions, &key, Kind::Session, &value)?;
-        let id = keys::Session::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of a session".into()))?;
-        found.push((id, session));
-    }
-    Ok(found)
+    let records = keys::Session::prefix().records(view, SCANNED_RECORDS_MAX)?;
+    records.into_iter().map(|(key, session)| Ok((keys::Session::parts(&key)?, session))).collect()
 }
 
 /// Returns the oldest ready run of each class of demands and each priority.
 pub(crate) fn oldest_ready_runs(view: &impl View) -> Result<Vec<ReadyPosition>, StorageFault> {
     let (mut found, mut from) = (Vec::new(), Vec::new());
     while let Some((key, _)) = view.scan(Table::Ready, &from, &END_KEY, 1)?.pop() {
-        let first =
-            keys::Ready::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))?;
+        let first = keys::Ready::parts(&key)?;
         from = Key::end_of_ready_runs_with_priority(first);
         found.push(first);
     }
@@ -192,46 +179,34 @@ pub(crate) fn first_waiting_runs(view: &impl View) -> Result<Vec<Run>, StorageFa
 
 /// Returns the namespaces and names of all calendars with a source, and the status of their readings.
 pub(crate) fn calendar_sources(view: &impl View) -> Result<Vec<(String, String, SourceStatus)>, StorageFault> {
-    let (from, to) = keys::SourceStatus::all();
-    let most = usize::try_from(CALENDARS_TOTAL_MAX).unwrap_or(usize::MAX);
-    let pairs = view.scan(Table::Calendars, &from, &to, most)?;
-    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        let (namespace, name) =
-            keys::SourceStatus::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a source".into()))?;
-        let status: SourceStatus = decode_record(Table::Calendars, key, Kind::SourceStatus, value)?;
-        Ok((namespace.to_owned(), name.to_owned(), status))
-    };
-    pairs.iter().map(decode).collect()
+    let records = keys::SourceStatus::prefix().records(view, CALENDARS_TOTAL_MAX as usize)?;
+    records
+        .into_iter()
+        .map(|(key, status)| {
+            let (namespace, name) = keys::SourceStatus::parts(&key)?;
+            Ok((namespace.to_owned(), name.to_owned(), status))
+        })
+        .collect()
 }
 
 /// Returns namespaces with the numbers of their callers' request keys, by name. Reads as many namespaces as may have rules.
 pub(crate) fn request_key_counts(view: &impl View) -> Result<Vec<(String, u64)>, StorageFault> {
-    let (from, to) = keys::KeyCount::all();
-    let mut counts = Vec::new();
-    for (key, value) in view.scan(Table::Requests, &from, &to, NAMESPACES_MAX as usize)? {
-        let count = decode_record(Table::Requests, &key, Kind::KeyCount, &value)?;
-        counts.extend(keys::KeyCount::decode(&key).map(|namespace| (namespace.to_owned(), count)));
-    }
-    Ok(counts)
+    let records = keys::KeyCount::prefix().records(view, NAMESPACES_MAX as usize)?;
+    Ok(records.into_iter().filter_map(|(key, count)| Some((keys::KeyCount::decode(&key)?.to_owned(), count))).collect())
 }
 
 /// Returns the namespaces that have rules of their own, each with its limit of running runs.
 pub(crate) fn running_limits(view: &impl View) -> Result<Vec<(String, Option<u64>)>, StorageFault> {
-    let (from, to) = keys::Namespace::all();
-    let mut limits = Vec::new();
-    for (key, value) in view.scan(Table::Access, &from, &to, NAMESPACES_MAX as usize)? {
-        let record: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value)?;
-        limits.extend(keys::Namespace::decode(&key).map(|name| (name.to_owned(), record.rules.running_max)));
-    }
-    Ok(limits)
+    let records = keys::Namespace::prefix().records::<Namespace>(view, NAMESPACES_MAX as usize)?;
+    Ok(records
+        .into_iter()
+        .filter_map(|(key, record)| Some((keys::Namespace::decode(&key)?.to_owned(), record.rules.running_max)))
+        .collect())
 }
 
 /// Returns the drained workers, at most `DRAINED_WORKERS_MAX`.
 pub(crate) fn drained_workers(view: &impl View) -> Result<Vec<DrainedWorker>, StorageFault> {
-    let (from, to) = keys::Drained::all();
-    let pairs = view.scan(Table::Sessions, &from, &to, DRAINED_WORKERS_MAX)?;
-    let decode = |(key, value): &(Vec<u8>, Vec<u8>)| decode_record(Table::Sessions, key, Kind::Drained, value);
-    pairs.iter().map(decode).collect()
+    keys::Drained::prefix().values(view, DRAINED_WORKERS_MAX)
 }
 
 pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>, StorageFault> {
@@ -240,9 +215,7 @@ pub(crate) fn drained_worker_names(view: &impl View) -> Result<BTreeSet<String>,
 
 /// Returns the runs that a session holds, at most one per slot.
 pub(crate) fn runs_held_by(view: &impl View, session: SessionId) -> Result<Vec<RunId>, StorageFault> {
-    let (from, to) = keys::Running::with(session).all();
-    let pairs = view.scan(Table::Running, &from, &to, SCANNED_RECORDS_MAX)?;
-    pairs.iter().map(|(key, _)| decode_run_id(key)).collect()
+    keys::Running::with(session).ids(view, SCANNED_RECORDS_MAX)
 }
 
 /// Returns the run at the end of an index key.

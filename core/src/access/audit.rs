@@ -7,7 +7,6 @@
 
 use super::{Principal, Role};
 use crate::call::Call;
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::tables::{AuditLogPart, AuditLogPosition, Key, View, read_record};
 use crate::time::Timestamp;
@@ -115,7 +114,7 @@ pub fn first_line_since(
     let (mut low, mut high) = (head.first, head.next);
     while low < high {
         let middle = low + (high - low) / 2;
-        let line: Option<AuditLine> = read_record(view, &Key::Audit(log, middle), Kind::AuditLine)?;
+        let line: Option<AuditLine> = read_record(view, &Key::Audit(log, middle))?;
         if line.is_none_or(|line| line.at < at) {
             low = middle + 1;
         } else {

@@ -3,7 +3,6 @@
 //! The leader checks a task when it is submitted. Leader and worker check it again at each start, because the rules may be newer.
 
 use super::{AllowList, denied_error, image, is_plain_word};
-use crate::codec::Kind;
 use crate::egress::EgressRule;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::DEFAULT_NAMESPACE;
@@ -120,7 +119,7 @@ impl NamespaceRules {
     /// When the tables cannot be read.
     pub fn read(view: &impl View, namespace: &str) -> Result<Self, StorageFault> {
         for name in [namespace, DEFAULT_NAMESPACE] {
-            let found: Option<Namespace> = read_record(view, &Key::Namespace(name), Kind::Namespace)?;
+            let found: Option<Namespace> = read_record(view, &Key::Namespace(name))?;
             if let Some(found) = found {
                 let rules = found.rules;
                 return Ok(if name == namespace { rules } else { rules.into_inherited() });

@@ -5,7 +5,6 @@
 //! steps.
 
 use super::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::ledger::MissedRange;
@@ -14,7 +13,7 @@ use crate::needs::needing_tasks;
 use crate::reason::NoRunReason;
 use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::tables::{Key, Table, View, decode_trailing_task_id, keys};
+use crate::tables::{Key, View, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 impl<V: View> ApplyContext<'_, V> {
@@ -150,11 +149,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Returns the tasks that are listed under a parent.
     fn dependents(&self, parent: TaskId) -> Result<Vec<TaskId>, StorageFault> {
-        let (from, to) = keys::Dependent::with(parent).all();
-        let most = usize::try_from(limits::DEPENDENTS_MAX).unwrap_or(usize::MAX);
-        let keys = self.staged.scan(Table::Groups, &from, &to, most)?;
-        let ids: Option<Vec<TaskId>> = keys.iter().map(|(key, _)| decode_trailing_task_id(key)).collect();
-        ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a waiting task".into()))
+        keys::Dependent::with(parent).ids(&*self.staged, limits::DEPENDENTS_MAX as usize)
     }
 
     /// Returns the names of the tasks that depend on a task.
@@ -292,7 +287,7 @@ impl<V: View> ApplyContext<'_, V> {
     pub(super) fn refresh_parent_names(&mut self, id: TaskId, parents: &[TaskId]) -> Result<(), StorageFault> {
         let mut present = Vec::new();
         for parent in parents {
-            let task: Option<Task> = self.get(&Key::Task(*parent), Kind::Task)?;
+            let task: Option<Task> = self.get(&Key::Task(*parent))?;
             present.extend(task.map(|task| reference_to(*parent, &task.spec)));
         }
         if present.is_empty() {
@@ -308,11 +303,11 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn edit_parents(&mut self, id: TaskId, edit: impl FnOnce(&mut Vec<TaskRef>)) -> Result<(), StorageFault> {
-        if let Some(mut task) = self.get::<Task>(&Key::Task(id), Kind::Task)?
+        if let Some(mut task) = self.get::<Task>(&Key::Task(id))?
             && let Schedule::After { parents, .. } = &mut task.spec.schedule
         {
             edit(parents);
-            self.put(&Key::Task(id), Kind::Task, &task);
+            self.put(&Key::Task(id), &task);
         }
         Ok(())
     }

@@ -3,7 +3,6 @@
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::begin_attempt;
 use super::session::update_reporting_session;
-use crate::codec::Kind;
 use crate::command::{AssignItem, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
@@ -32,7 +31,7 @@ pub(super) fn assign<V: View>(ctx: &mut ApplyContext<'_, V>, items: &[AssignItem
         let session = match sessions.entry(item.session) {
             Entry::Occupied(known) => known.into_mut(),
             Entry::Vacant(place) => {
-                let session: Option<Session> = ctx.get(&Key::Session(item.session), Kind::Session)?;
+                let session: Option<Session> = ctx.get(&Key::Session(item.session))?;
                 let session = match session.filter(|session| !session.closing) {
                     Some(session) if may_get_runs(ctx, &session)? => Some(session),
                     _ => None,

@@ -4,7 +4,6 @@ use super::authorize::call_to_authorize;
 use super::ctx::ApplyContext;
 use crate::access::{AuditLine, AuditOutcome, Principal, Refusal};
 use crate::call::Call;
-use crate::codec::{Kind, encode};
 use crate::command::{Command, CommandWithOrigin, Reply};
 use crate::error::StorageFault;
 use crate::limits;
@@ -134,8 +133,7 @@ impl<V: View> ApplyContext<'_, V> {
                 outcome: if shared.is_refused { AuditOutcome::Refused(line.refused) } else { AuditOutcome::Done },
                 objects: line.objects,
             };
-            let key = Key::Audit(shared.log, head.next);
-            self.staged.put(key.table(), key.encode(), encode(Kind::AuditLine, &line));
+            self.put(&Key::Audit(shared.log, head.next), &line);
             head.hash = line.hash();
             head.next += 1;
             if head.next - head.first > limits::AUDIT_LINES_MAX {
@@ -156,7 +154,7 @@ impl<V: View> ApplyContext<'_, V> {
             let AuditLogPosition { first, next, hash } = self.meta.audit[log as usize];
             let mut kept = first;
             for number in first..next.min(first + limits::ITEMS_PER_COMMAND_MAX as u64) {
-                let line: Option<AuditLine> = self.get(&Key::Audit(log, number), Kind::AuditLine)?;
+                let line: Option<AuditLine> = self.get(&Key::Audit(log, number))?;
                 match line.map(|line| line.at) {
                     Some(Timestamp::EPOCH) => {}
                     Some(at) if self.now().millis_since(at) < limits::AUDIT_AGE_MS_MAX => break,

@@ -2,12 +2,11 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
-use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::schedule::Bounds;
-use crate::tables::{Key, Table, View, decode_trailing_task_id, keys};
+use crate::tables::{Key, View, keys};
 
 pub(super) fn set<V: View>(
     ctx: &mut ApplyContext<'_, V>,
@@ -21,13 +20,13 @@ pub(super) fn set<V: View>(
         update_calendar_count(ctx, namespace, 1)?;
     }
     let calendar = Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
-    ctx.put(&Key::Calendar(namespace, name), Kind::Calendar, &calendar);
+    ctx.put(&Key::Calendar(namespace, name), &calendar);
     // Closed occurrences are not needed.
     ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
     if spec.source.is_some() {
         // The leader has read it just before.
         let status = SourceStatus::after_success(ctx.now());
-        ctx.put(&Key::SourceStatus(namespace, name), Kind::SourceStatus, &status);
+        ctx.put(&Key::SourceStatus(namespace, name), &status);
     } else if old.is_some_and(|old| old.spec.source.is_some()) {
         ctx.delete(&Key::SourceStatus(namespace, name));
     }
@@ -63,14 +62,14 @@ pub(super) fn record_source_fetch_attempt<V: View>(
 ) -> Result<Reply, HandlerError> {
     require_calendar_generation(name, ctx.calendar(namespace, name)?.as_ref(), Some(generation))?;
     let key = Key::SourceStatus(namespace, name);
-    let Some(status) = ctx.get::<SourceStatus>(&key, Kind::SourceStatus)? else {
+    let Some(status) = ctx.get::<SourceStatus>(&key)? else {
         return Err(Rejection::not_found(format!("the source of calendar {name:?} in namespace {namespace:?}")).into());
     };
     let status = match problem {
         Some(problem) => status.after_failure(ctx.now(), problem),
         None => SourceStatus::after_success(ctx.now()),
     };
-    ctx.put(&key, Kind::SourceStatus, &status);
+    ctx.put(&key, &status);
     Ok(Reply::Done)
 }
 
@@ -91,15 +90,12 @@ fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Opt
 }
 
 fn require_unused<V: View>(ctx: &ApplyContext<'_, V>, namespace: &str, name: &str) -> Result<(), HandlerError> {
-    let (from, to) = keys::CalendarUse::with(namespace).with(name).all();
     let most = limits::CALENDAR_USERS_NAMED_MAX;
-    let users = ctx.staged.scan(Table::Calendars, &from, &to, most + 1)?;
+    let users = keys::CalendarUse::with(namespace).with(name).ids(&*ctx.staged, most + 1)?;
     if users.is_empty() {
         return Ok(());
     }
-    let ids = users.iter().take(most).map(|(key, _)| decode_trailing_task_id(key).map(|id| id.to_string()));
-    let ids: Option<Vec<String>> = ids.collect();
-    let ids = ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a calendar user".into()))?;
+    let ids: Vec<_> = users.iter().take(most).map(ToString::to_string).collect();
     let others = if users.len() > most { " and others" } else { "" };
     Err(Rejection::wrong_state(
         format!("calendar {name:?}"),
@@ -116,7 +112,7 @@ fn update_calendar_count<V: View>(
     change: i64,
 ) -> Result<(), HandlerError> {
     let key = Key::CalendarCount(namespace);
-    let before: u64 = ctx.get(&key, Kind::CalendarCount)?.unwrap_or(0);
+    let before: u64 = ctx.get(&key)?.unwrap_or(0);
     if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
         return Err(Rejection::invalid("name", too_many_calendars_message(before >= limits::CALENDARS_MAX)).into());
     }
@@ -125,14 +121,14 @@ fn update_calendar_count<V: View>(
     if after == 0 {
         ctx.delete(&key);
     } else {
-        ctx.put(&key, Kind::CalendarCount, &after);
+        ctx.put(&key, &after);
     }
     Ok(())
 }
 
 impl<V: View> ApplyContext<'_, V> {
     fn calendar(&self, namespace: &str, name: &str) -> Result<Option<Calendar>, StorageFault> {
-        self.get(&Key::Calendar(namespace, name), Kind::Calendar)
+        self.get(&Key::Calendar(namespace, name))
     }
 
     /// Rejects a task that names a missing calendar.

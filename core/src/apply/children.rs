@@ -6,7 +6,6 @@
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use super::retry::begin_new_round;
 use crate::children::{Child, Children, parallel_group_name};
-use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
@@ -15,7 +14,7 @@ use crate::limits;
 use crate::reason::{RunReason, StopReason};
 use crate::run::WaitReason::{Absent, Blocked, Deferred, Ready};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, Table, View, decode_run};
+use crate::tables::{Key, KeyRange, Table, View, decode_run};
 use crate::task::{ConcurrencyGroup, OverlapPolicy, TaskStatus};
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
@@ -363,7 +362,7 @@ impl<V: View> ApplyContext<'_, V> {
             }
         }
         // No index entry depends on the counts.
-        self.put(&Key::Run(id), Kind::Run, &parent);
+        self.put(&Key::Run(id), &parent);
         Ok(())
     }
 
@@ -395,10 +394,9 @@ impl<V: View> ApplyContext<'_, V> {
         Ok(others)
     }
 
-    pub(super) fn scan_run_ids(&self, (from, to): (Vec<u8>, Vec<u8>)) -> Result<Vec<RunId>, StorageFault> {
+    pub(super) fn scan_run_ids(&self, (from, to): KeyRange) -> Result<Vec<RunId>, StorageFault> {
         let keys = self.staged.scan(Table::Running, &from, &to, limits::UNFINISHED_CHILDREN_MAX)?;
-        let ids: Option<Vec<RunId>> = keys.iter().map(|(key, _)| decode_run(key)).collect();
-        ids.ok_or_else(|| StorageFault::Inconsistent("invalid key of a child".into()))
+        keys.iter().map(|(key, _)| decode_run(key).ok_or_else(|| Table::Running.invalid_key())).collect()
     }
 
     /// Returns a run that an index or another run names.

@@ -1,7 +1,6 @@
 //! `Configure`: changes cluster settings individually; the last write wins.
 
 use super::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::tables::{Key, View};
@@ -22,7 +21,7 @@ pub(super) fn configure<V: View>(
     if config == Config::default() {
         ctx.delete(&Key::Config);
     } else {
-        ctx.put(&Key::Config, Kind::Config, &config);
+        ctx.put(&Key::Config, &config);
     }
     Ok(Reply::Config(Box::new(config)))
 }

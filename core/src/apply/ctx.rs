@@ -12,7 +12,7 @@ use crate::limits;
 use crate::minute::{self, start_of_minute};
 use crate::queue::QueueColumn;
 use crate::run::Run;
-use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record};
+use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
 use crate::task::{OccurrenceOutcome, Task, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -84,7 +84,7 @@ pub(super) struct Savepoint {
 
 impl<'a, V: View> ApplyContext<'a, V> {
     pub(super) fn begin(staged: &'a mut StagedView<V>, at: LogPosition, now: Timestamp) -> Result<Self, StorageFault> {
-        let stored: SchedulerMetadata = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+        let stored = SchedulerMetadata::read(staged)?;
         if stored.level > SUPPORTED_FEATURE_LEVEL_MAX {
             return Err(StorageFault::Release { used: stored.level, known: SUPPORTED_FEATURE_LEVEL_MAX });
         }
@@ -122,7 +122,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
         let totals = std::mem::take(&mut self.meta.minute);
         let oldest = begins.plus_millis(-minute::RETENTION_MS);
         if began >= oldest {
-            self.put(&Key::Minute(began), Kind::Minute, &totals);
+            self.put(&Key::Minute(began), &totals);
         }
         let (from, to) = Key::minutes_range(Timestamp::MIN, oldest);
         for (key, _) in self.staged.scan(Table::Meta, &from, &to, limits::MINUTE_RECORDS_DELETED_PER_ENTRY_MAX)? {
@@ -209,12 +209,14 @@ impl<'a, V: View> ApplyContext<'a, V> {
         std::mem::take(&mut self.effects)
     }
 
-    pub(super) fn get<T: DeserializeOwned>(&self, key: &Key<'_>, kind: Kind) -> Result<Option<T>, StorageFault> {
-        read_record(&*self.staged, key, kind)
+    pub(super) fn get<T: DeserializeOwned>(&self, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
+        read_record(&*self.staged, key)
     }
 
-    pub(super) fn put<T: Serialize>(&mut self, key: &Key<'_>, kind: Kind, value: &T) {
-        self.staged.put(key.table(), key.encode(), encode(kind, value));
+    pub(super) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
+        let (table, key) = (key.table(), key.encode());
+        let kind = record_kind(table, &key).expect("the key of a record names its kind");
+        self.staged.put(table, key, encode(kind, value));
     }
 
     /// Writes an index entry, which has a key but no value.
@@ -231,18 +233,17 @@ impl<'a, V: View> ApplyContext<'a, V> {
             TaskRef::Id(id) => Ok(*id),
             TaskRef::Name { namespace, name } => {
                 self.caller.check_namespace(namespace)?;
-                self.get(&Key::Name(namespace, name), Kind::NameEntry)?
-                    .ok_or_else(|| Rejection::unknown_task(task).into())
+                self.get(&Key::Name(namespace, name))?.ok_or_else(|| Rejection::unknown_task(task).into())
             }
         }
     }
 
     pub(super) fn task(&self, id: TaskId) -> Result<Task, HandlerError> {
-        self.get(&Key::Task(id), Kind::Task)?.ok_or_else(|| task_not_found(id))
+        self.get(&Key::Task(id))?.ok_or_else(|| task_not_found(id))
     }
 
     pub(super) fn find_status(&self, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
-        self.get(&Key::Status(id), Kind::TaskStatus)
+        self.get(&Key::Status(id))
     }
 
     /// Returns a task's status. A task to which the caller has no access looks like one that does not exist.
@@ -253,7 +254,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
     }
 
     pub(super) fn find_run(&self, id: RunId) -> Result<Option<Run>, StorageFault> {
-        self.get(&Key::Run(id), Kind::Run)
+        self.get(&Key::Run(id))
     }
 
     /// Returns a run. A run to which the caller has no access looks like one that does not exist.
@@ -287,7 +288,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
             self.emit_effect(LeaderHint::OccurrencesMissed { task, line });
         }
         let line = LedgerLine { at: self.now(), fact };
-        self.put(&Key::Ledger(task, status.ledger_lines), Kind::LedgerLine, &line);
+        self.put(&Key::Ledger(task, status.ledger_lines), &line);
         if let Some(old) = status.ledger_lines.checked_sub(limits::LEDGER_LINES_MAX) {
             self.delete(&Key::Ledger(task, old));
         }

@@ -2,7 +2,6 @@
 
 use super::ctx::ApplyContext;
 use super::runs::NewRun;
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::follow::FollowedRun;
 use crate::ids::TaskId;
@@ -27,7 +26,7 @@ impl NewRun {
 impl<V: View> ApplyContext<'_, V> {
     /// Returns the name of a task, or its id if it has none.
     pub(super) fn name_or_id(&self, id: TaskId) -> Result<String, StorageFault> {
-        let task: Option<Task> = self.get(&Key::Task(id), Kind::Task)?;
+        let task: Option<Task> = self.get(&Key::Task(id))?;
         Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
     }
 
@@ -90,7 +89,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn push_run_to_follow(&mut self, id: TaskId, status: &mut TaskStatus, followed: &FollowedRun) {
-        self.put(&Key::Followed(id, status.to_follow.end), Kind::FollowedRun, followed);
+        self.put(&Key::Followed(id, status.to_follow.end), followed);
         status.to_follow.end += 1;
     }
 
@@ -98,7 +97,7 @@ impl<V: View> ApplyContext<'_, V> {
         if status.to_follow.is_empty() {
             return Ok(None);
         }
-        let found = self.get(&Key::Followed(id, status.to_follow.start), Kind::FollowedRun)?;
+        let found = self.get(&Key::Followed(id, status.to_follow.start))?;
         let missing = || StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"));
         found.map(Some).ok_or_else(missing)
     }

@@ -5,7 +5,6 @@
 
 use super::ctx::ApplyContext;
 use super::worker::is_drained;
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::limits;
 use crate::plan::WorkerRequirements;
@@ -52,10 +51,10 @@ impl<V: View> ApplyContext<'_, V> {
         if !run.is_selective_in_group() {
             return Ok(false);
         }
-        let ((from, to), demands) = (keys::Session::all(), WorkerRequirements::from_run(run));
-        let sessions = self.staged.scan(Table::Sessions, &from, &to, limits::GROUP_WORKER_SEARCH_MAX)?;
+        let demands = WorkerRequirements::from_run(run);
+        let sessions = keys::Session::prefix().scan(&*self.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
         for (key, value) in &sessions {
-            let session: Session = decode_record(Table::Sessions, key, Kind::Session, value)?;
+            let session: Session = decode_record(Table::Sessions, key, value)?;
             if !session.closing && demands.allows_session(&session) && !is_drained(self, &session.worker)? {
                 return Ok(false);
             }
@@ -85,7 +84,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, StorageFault> {
-        Ok(self.get(&Key::Group(namespace, group), Kind::GroupCapacity)?.unwrap_or_default())
+        Ok(self.get(&Key::Group(namespace, group))?.unwrap_or_default())
     }
 
     /// Updates the group's counters after a change of a run, and gives freed capacity to blocked runs.
@@ -118,7 +117,7 @@ impl<V: View> ApplyContext<'_, V> {
         if capacity == GroupCapacity::default() {
             self.delete(&key);
         } else {
-            self.put(&key, Kind::GroupCapacity, &capacity);
+            self.put(&key, &capacity);
         }
         // A blocked run that leaves may have held up one with a higher limit.
         let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
@@ -154,8 +153,7 @@ impl<V: View> ApplyContext<'_, V> {
             let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
                 break;
             };
-            let id =
-                decode_run(&key).ok_or_else(|| StorageFault::Inconsistent("invalid key of a blocked run".into()))?;
+            let id = decode_run(&key).ok_or_else(|| Table::Groups.invalid_key())?;
             let Some(old) = self.find_run(id)? else {
                 return Err(StorageFault::Inconsistent(format!("blocked run {id} has no record")));
             };

@@ -2,9 +2,8 @@
 //! affects the past.
 
 use super::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
-use crate::ids::{RunId, TaskId, TaskRef};
+use crate::ids::{RunId, TaskRef};
 use crate::ledger::LedgerLine;
 use crate::limits;
 use crate::tables::{Table, View, keys};
@@ -32,33 +31,19 @@ pub(super) fn delete<V: View>(
             }
         }
     }
+    let mut lines = 0;
     if let Some(before) = lines_before {
         // An earlier definition can contain a secret that was entered by mistake.
         ctx.delete_revisions(id, &ctx.task(id)?, before)?;
-    }
-    let lines = match lines_before {
-        Some(before) => delete_ledger_lines(ctx, id, before)?,
-        None => 0,
-    };
-    ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(Reply::History { runs, lines })
-}
-
-/// Reads all ledger lines of the task, whose number is limited.
-fn delete_ledger_lines<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    id: TaskId,
-    before: Timestamp,
-) -> Result<u64, HandlerError> {
-    let (from, to) = keys::Ledger::with(id).all();
-    let most = usize::try_from(limits::LEDGER_LINES_MAX).unwrap_or(usize::MAX);
-    let mut count = 0;
-    for (key, value) in ctx.staged.scan(Table::Ledger, &from, &to, most)? {
-        let line: LedgerLine = crate::tables::decode_record(Table::Ledger, &key, Kind::LedgerLine, &value)?;
-        if line.at < before {
-            ctx.staged.delete(Table::Ledger, key);
-            count += 1;
+        for (key, line) in
+            keys::Ledger::with(id).records::<LedgerLine>(&*ctx.staged, limits::LEDGER_LINES_MAX as usize)?
+        {
+            if line.at < before {
+                ctx.staged.delete(Table::Ledger, key);
+                lines += 1;
+            }
         }
     }
-    Ok(count)
+    ctx.set_status(id, Some(&old), Some(&status))?;
+    Ok(Reply::History { runs, lines })
 }

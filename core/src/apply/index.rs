@@ -3,7 +3,6 @@
 use super::ctx::{ApplyContext, HandlerError};
 use super::due::due_at;
 use crate::calendar::calendars_in_use;
-use crate::codec::Kind;
 use crate::command::LeaderHint;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
@@ -153,9 +152,9 @@ impl<V: View> ApplyContext<'_, V> {
                 self.release_dependents(id, status)?;
                 let mut status = status.clone();
                 status.dependents = 0;
-                self.put(&Key::Status(id), Kind::TaskStatus, &status);
+                self.put(&Key::Status(id), &status);
             }
-            (Some(status), None) => self.put(&Key::Status(id), Kind::TaskStatus, status),
+            (Some(status), None) => self.put(&Key::Status(id), status),
             (None, None) => self.delete(&Key::Status(id)),
         }
         self.update_calendar_uses(id, old, new);
@@ -296,7 +295,7 @@ impl<V: View> ApplyContext<'_, V> {
             self.emit_effect(LeaderHint::AttemptEnded { run: id, token, session });
         }
         match new {
-            Some(run) => self.put(&Key::Run(id), Kind::Run, run),
+            Some(run) => self.put(&Key::Run(id), run),
             None => self.delete(&Key::Run(id)),
         }
         if let Some(counter) = old.and_then(|run| self.run_counter_mut(run)) {

@@ -3,7 +3,6 @@
 use super::children::end_of_grace;
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use super::due::deadline;
-use crate::codec::Kind;
 use crate::command::{NeededOccurrence, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
@@ -12,7 +11,7 @@ use crate::needs::{NeedState, needing_tasks, read_need_states};
 use crate::reason::RunReason;
 use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
-use crate::tables::{Key, Table, View};
+use crate::tables::{Key, View, keys};
 use crate::task::{NextRun, Policy, ScheduleKind, TaskSpec, TaskStatus};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -136,7 +135,7 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn find_named(&self, namespace: &str, name: &str) -> Result<Option<(TaskId, TaskStatus)>, StorageFault> {
-        let Some(id) = self.get(&Key::Name(namespace, name), Kind::NameEntry)? else {
+        let Some(id) = self.get(&Key::Name(namespace, name))? else {
             return Ok(None);
         };
         Ok(self.find_status(id)?.map(|status| (id, status)))
@@ -152,7 +151,7 @@ impl<V: View> ApplyContext<'_, V> {
             if let Some((_, mut needed)) = found.filter(|(_, needed)| !needed.is_needed) {
                 // No index depends on it.
                 needed.is_needed = true;
-                self.put(&Key::Status(task), Kind::TaskStatus, &needed);
+                self.put(&Key::Status(task), &needed);
             }
         }
         Ok(needs)
@@ -257,7 +256,7 @@ impl<V: View> ApplyContext<'_, V> {
             status.generation += 1;
             status.policy.needs.iter_mut().filter(|name| *name == from).for_each(|name| name.clone_from(to));
             task.spec.policy.set("needs", &status.policy.needs.join(","))?;
-            self.put(&Key::Task(id), Kind::Task, &task);
+            self.put(&Key::Task(id), &task);
             self.set_status(id, Some(&old), Some(&status))?;
         }
         Ok(())
@@ -266,8 +265,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Whether retention must keep a run, because a run that waits needs it, or is not paired yet and may need it.
     pub(super) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
         for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
-            let (from, to) = Key::needs_range(Some(run.id.task), Some(at));
-            if !self.staged.scan(Table::Groups, &from, &to, 1)?.is_empty() {
+            if !keys::Need::with(run.id.task).with(at).scan(&*self.staged, 1)?.is_empty() {
                 return Ok(true);
             }
         }

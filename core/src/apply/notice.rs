@@ -1,7 +1,6 @@
 //! Notifications: each is stored with the change that causes it.
 
 use super::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
 use crate::limits;
@@ -36,7 +35,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Stores a notification. The leader drops those beyond the share of their namespace.
     pub(super) fn notify(&mut self, notice: &Notification) {
-        self.put(&Key::Notice(self.meta.notice_tail), Kind::Notice, notice);
+        self.put(&Key::Notice(self.meta.notice_tail), notice);
         self.meta.notice_tail += 1;
         self.emit_effect(LeaderHint::WakeNotifier);
     }
@@ -47,14 +46,14 @@ pub(super) fn delete_notices<V: View>(ctx: &mut ApplyContext<'_, V>, numbers: &[
     let mut count = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Notice(*number);
-        if ctx.get::<Notification>(&key, Kind::Notice)?.is_some() {
+        if ctx.get::<Notification>(&key)?.is_some() {
             ctx.delete(&key);
             count += 1;
         }
     }
     for _ in 0..limits::ITEMS_PER_COMMAND_MAX {
         let head = ctx.meta.notice_head;
-        if head == ctx.meta.notice_tail || ctx.get::<Notification>(&Key::Notice(head), Kind::Notice)?.is_some() {
+        if head == ctx.meta.notice_tail || ctx.get::<Notification>(&Key::Notice(head))?.is_some() {
             break;
         }
         ctx.meta.notice_head += 1;

@@ -1,7 +1,6 @@
 //! Writes the outcomes of occurrences ([`crate::outcomes`]). The callers write `status`.
 
 use super::ctx::ApplyContext;
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::TaskId;
 use crate::limits;
@@ -65,7 +64,7 @@ impl<V: View> ApplyContext<'_, V> {
         let is_full = spans.len() > limits::OUTCOME_SPANS_PER_RECORD_MAX;
         let (older, newer) = spans.split_at(if is_full { spans.len() / 2 } else { 0 });
         let record = OutcomeRecord::new(self.now(), newer);
-        self.put(&Key::Outcomes(task, false, until), Kind::Outcomes, &record);
+        self.put(&Key::Outcomes(task, false, until), &record);
         match older.last() {
             Some(span) => self.add_outcome_record(task, status, &Key::Outcomes(task, false, span.last), older),
             None => Ok(()),
@@ -81,8 +80,8 @@ impl<V: View> ApplyContext<'_, V> {
         spans: &[Span],
     ) -> Result<(), StorageFault> {
         // A range can repeat after the clock was set back.
-        status.outcome_records += u32::from(self.get::<OutcomeRecord>(key, Kind::Outcomes)?.is_none());
-        self.put(key, Kind::Outcomes, &OutcomeRecord::new(self.now(), spans));
+        status.outcome_records += u32::from(self.get::<OutcomeRecord>(key)?.is_none());
+        self.put(key, &OutcomeRecord::new(self.now(), spans));
         for _ in 0..status.outcome_records.saturating_sub(1).min(2) {
             let mut oldest = Vec::new();
             for is_range in [false, true] {

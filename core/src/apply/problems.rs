@@ -2,7 +2,6 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::call::Call;
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
@@ -12,7 +11,7 @@ use crate::notice::{Notification, Stage};
 use crate::problem::{Problem, ProblemId, ProblemKind};
 use crate::report::{Incident, Report, RunSummary};
 use crate::run::{Run, RunOrigin, RunState};
-use crate::tables::{Table, View, keys};
+use crate::tables::{View, keys};
 use crate::task::{ScheduleKind, TaskState, TaskStatus};
 
 /// Applies what the leader has found. It finds again whatever does not fit into this step.
@@ -32,9 +31,9 @@ pub(super) fn update<V: View>(
         ctx.close_problem(id, ending)?;
     }
     for (id, report) in open.iter().take(ITEMS_PER_COMMAND_MAX) {
-        let (from, to) = keys::Problem::with(id.kind as u8).with(&id.namespace).all();
+        let similar = keys::Problem::with(id.kind as u8).with(&id.namespace);
         let is_full = ctx.meta.problems[id.kind as usize] >= PROPOSED_PROBLEMS_MAX as u64
-            && ctx.staged.scan(Table::Notices, &from, &to, PROPOSED_PROBLEMS_MAX)?.len() == PROPOSED_PROBLEMS_MAX;
+            && similar.scan(&*ctx.staged, PROPOSED_PROBLEMS_MAX)?.len() == PROPOSED_PROBLEMS_MAX;
         if !is_full || Problem::read(&*ctx.staged, id)?.is_some() {
             ctx.open_problem(id.clone(), |_| report.clone())?;
         }
@@ -164,7 +163,7 @@ impl<V: View> ApplyContext<'_, V> {
         if problem.has_doubled() {
             return self.announce_problem(problem);
         }
-        self.put(&id.key(), Kind::Problem, &problem);
+        self.put(&id.key(), &problem);
         Ok(())
     }
 
@@ -184,7 +183,7 @@ impl<V: View> ApplyContext<'_, V> {
             problem.announced_at = now;
         }
         problem.receivers = due.receivers;
-        self.put(&problem.id.key(), Kind::Problem, &problem);
+        self.put(&problem.id.key(), &problem);
         Ok(())
     }
 

@@ -27,8 +27,7 @@ pub(super) fn settle<V: View>(
     let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX + 1)?;
     let mut count = 0;
     for (key, _) in failed.iter().take(ITEMS_PER_COMMAND_MAX) {
-        let id = decode_trailing_task_id(key);
-        let id = id.ok_or_else(|| StorageFault::Inconsistent("invalid key of a failed job".into()))?;
+        let id = decode_trailing_task_id(key).ok_or_else(|| Table::Ended.invalid_key())?;
         let is_retried = settle_job(ctx, id, retries)?;
         count += u64::from(is_retried || !retries);
     }
@@ -81,7 +80,7 @@ impl<V: View> ApplyContext<'_, V> {
         for of_queue in changes.chunk_by(|a, b| a.0 == b.0) {
             let key = of_queue[0].0.clone();
             let mut counts = match self.staged.get(Table::Groups, &key)? {
-                Some(value) => decode_record(Table::Groups, &key, Kind::QueueCounts, &value)?,
+                Some(value) => decode_record(Table::Groups, &key, &value)?,
                 None => QueueCounts::default(),
             };
             for (_, column, change) in of_queue {

@@ -4,7 +4,6 @@
 //! a start, and the others are blocked. Only the first blocked run has a timer, so a backlog costs nothing while it waits.
 
 use super::ctx::ApplyContext;
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::limits::ITEMS_PER_COMMAND_MAX;
 use crate::rate::StartLog;
@@ -22,7 +21,7 @@ impl<V: View> ApplyContext<'_, V> {
             // The start would get an old time, and leave its window too early.
             return Ok(Some(self.now().plus_millis(1)));
         }
-        let mut log: StartLog = self.get(&Key::StartLog(&run.namespace, group), Kind::StartLog)?.unwrap_or_default();
+        let mut log: StartLog = self.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();
         log.advance_to(self.now());
         Ok(log.next_start(rate, reserved))
     }
@@ -52,11 +51,11 @@ impl<V: View> ApplyContext<'_, V> {
     ) -> Result<(), StorageFault> {
         let key = Key::StartLog(namespace, group);
         let expiry = |log: &StartLog| Key::StartLogExpiry(log.expires_at(), namespace, group);
-        let old: Option<StartLog> = self.get(&key, Kind::StartLog)?;
+        let old: Option<StartLog> = self.get(&key)?;
         let (old_expiry, mut log) = (old.as_ref().map(expiry), old.unwrap_or_default());
         log.advance_to(self.now());
         change(&mut log, self.now());
-        self.put(&key, Kind::StartLog, &log);
+        self.put(&key, &log);
         self.move_key(&old_expiry, &Some(expiry(&log)));
         Ok(())
     }

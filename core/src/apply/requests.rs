@@ -1,7 +1,6 @@
 //! Exactly-once requests: a repeated request gets the stored reply.
 
 use super::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::{CommandWithOrigin, Reply, StoredReply};
 use crate::config::Config;
 use crate::error::{Rejection, StorageFault};
@@ -39,7 +38,7 @@ pub(super) fn apply_once<'a, V: View>(
     // A request key belongs to its caller: the same key from another caller is another request.
     let owner = item.principal.request_key_owner_id();
     let stored = Key::request(request, owner);
-    if let Some(known) = ctx.get::<StoredReply>(&stored, Kind::Reply)? {
+    if let Some(known) = ctx.get::<StoredReply>(&stored)? {
         return Ok(known.into_matching_reply(call, content)?);
     }
     ctx.require_entry_capacity()?;
@@ -53,12 +52,12 @@ pub(super) fn apply_once<'a, V: View>(
         RequestKey::Caller { namespace, key } => {
             let charged = count_request_key_against_quota(ctx, namespace)?;
             let expiry = Key::CallerKeyExpiry(now.plus_millis(limits::CALLER_KEY_TTL_MS), namespace, key, owner);
-            ctx.put(&expiry, Kind::RequestExpiry, &charged);
+            ctx.put(&expiry, &charged);
         }
     }
     let reply = handler(ctx, item)?;
     let known = StoredReply { call, content, reply };
-    ctx.put(&stored, Kind::Reply, &known);
+    ctx.put(&stored, &known);
     Ok(known.reply)
 }
 
@@ -87,11 +86,11 @@ pub(super) fn update_key_count<V: View>(
     change: i64,
 ) -> Result<u64, StorageFault> {
     let key = Key::KeyCount(namespace);
-    let count = ctx.get(&key, Kind::KeyCount)?.unwrap_or(0u64).saturating_add_signed(change);
+    let count = ctx.get(&key)?.unwrap_or(0u64).saturating_add_signed(change);
     if count == 0 {
         ctx.delete(&key);
     } else {
-        ctx.put(&key, Kind::KeyCount, &count);
+        ctx.put(&key, &count);
     }
     Ok(count)
 }

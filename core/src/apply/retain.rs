@@ -5,7 +5,6 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::requests::update_key_count;
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::error::StorageFault;
@@ -189,7 +188,7 @@ fn prune_stored_replies<V: View>(ctx: &mut ApplyContext<'_, V>, until: Timestamp
     let expired = ctx.staged.scan(Table::Requests, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
     more |= expired.len() == limits::ITEMS_PER_COMMAND_MAX;
     for (expiry, value) in expired {
-        let charged: String = decode_record(Table::Requests, &expiry, Kind::RequestExpiry, &value)?;
+        let charged: String = decode_record(Table::Requests, &expiry, &value)?;
         update_key_count(ctx, &charged, -1)?;
         if let Some(key) = Key::request_key_from_expiry(&expiry) {
             ctx.staged.delete(Table::Requests, key);

@@ -1,7 +1,6 @@
 //! Keeps and deletes the earlier definitions of a task, see [`crate::revisions`].
 
 use super::ctx::ApplyContext;
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::TaskId;
 use crate::limits::{REVISIONS_BYTES_MAX, REVISIONS_MAX};
@@ -17,7 +16,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(old);
         }
         let (last, now) = (old.last_change(), self.now());
-        self.put(&Key::Revision(id, last.revision), Kind::Task, &old);
+        self.put(&Key::Revision(id, last.revision), &old);
         if last.revision > REVISIONS_MAX {
             self.delete(&Key::Revision(id, last.revision - REVISIONS_MAX));
         }
@@ -29,7 +28,7 @@ impl<V: View> ApplyContext<'_, V> {
             schedule_set_at: if is_rescheduled { now } else { last.schedule_set_at },
         });
         let task = Task { spec, change, ..old };
-        self.put(&Key::Task(id), Kind::Task, &task);
+        self.put(&Key::Task(id), &task);
         let mut bytes = 0;
         for (earlier, size) in read_revisions(&*self.staged, id, &task)? {
             let number = earlier.last_change().revision;

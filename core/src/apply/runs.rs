@@ -2,7 +2,6 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::index::run_outcome;
-use crate::codec::Kind;
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, TaskId};
@@ -12,7 +11,7 @@ use crate::reason::{NoRunReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunState};
 use crate::session::Session;
-use crate::tables::{Key, Table, View, decode_trailing_number, keys};
+use crate::tables::{Key, Table, View, keys};
 use crate::task::{
     DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
     RunOutcome, ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
@@ -53,7 +52,7 @@ impl<V: View> ApplyContext<'_, V> {
         }
         let mut params = new.params;
         if status.has_params
-            && let Some(stored) = self.get::<Task>(&Key::Task(task), Kind::Task)?
+            && let Some(stored) = self.get::<Task>(&Key::Task(task))?
         {
             params = with_param_defaults(&stored.spec.params, &params);
         }
@@ -269,11 +268,9 @@ impl<V: View> ApplyContext<'_, V> {
         first: u64,
         limit: usize,
     ) -> Result<Vec<u64>, StorageFault> {
-        let (from, (_, to)) =
-            (Key::EndedOfTask(task, outcome, first).encode(), keys::EndedOfTask::with(task).with(outcome).all());
+        let (from, to) = keys::EndedOfTask::with(task).with(outcome).starting_at(first);
         let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
-        let numbers: Option<Vec<u64>> = keys.iter().map(|(key, _)| decode_trailing_number(key)).collect();
-        numbers.ok_or_else(|| StorageFault::Inconsistent(format!("invalid key of an ended run of task {task}")))
+        keys.iter().map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number)).collect()
     }
 
     /// Returns a run that an index of ended runs lists.
@@ -348,7 +345,7 @@ impl<V: View> ApplyContext<'_, V> {
         range: &CalendarSkippedRange,
     ) -> Result<(), StorageFault> {
         let newest = match status.ledger_lines.checked_sub(1) {
-            Some(number) => self.get::<LedgerLine>(&Key::Ledger(task, number), Kind::LedgerLine)?,
+            Some(number) => self.get::<LedgerLine>(&Key::Ledger(task, number))?,
             None => None,
         };
         let mut merged = range.clone();

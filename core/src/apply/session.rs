@@ -4,7 +4,6 @@ use super::complete::{is_result_recorded, reclaim_run};
 use super::ctx::{ApplyContext, HandlerError};
 use super::worker::{delete_absent, find_absent, remember_absent};
 use crate::access::Principal;
-use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
@@ -13,7 +12,7 @@ use crate::reason::{Cause, RunReason};
 use crate::run::WaitReason::{Blocked, Ready};
 use crate::run::{Run, RunState};
 use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
-use crate::tables::{Key, Table, View, decode_run, keys};
+use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 use crate::{hash, lease, limits};
 use std::collections::BTreeSet;
@@ -31,9 +30,9 @@ pub(super) fn open<V: View>(
     held: &[(RunId, AttemptToken)],
 ) -> Result<Reply, HandlerError> {
     let (bound, journal) = (session.bound, session.journal);
-    let current: Option<SessionId> = ctx.get(&Key::Journal(journal), Kind::JournalEntry)?;
+    let current: Option<SessionId> = ctx.get(&Key::Journal(journal))?;
     let rebound = match current {
-        Some(id) => ctx.get::<Session>(&Key::Session(id), Kind::Session)?.map(|live| (id, live)),
+        Some(id) => ctx.get::<Session>(&Key::Session(id))?.map(|live| (id, live)),
         None => None,
     };
     let id = match rebound {
@@ -53,7 +52,7 @@ pub(super) fn open<V: View>(
             }
             session.opened_at = live.opened_at;
             ctx.meta.slots = ctx.meta.slots + session.user_slots() - live.user_slots();
-            ctx.put(&Key::Session(id), Kind::Session, &session);
+            ctx.put(&Key::Session(id), &session);
             id
         }
         None => {
@@ -61,14 +60,14 @@ pub(super) fn open<V: View>(
             let id = SessionId(bound);
             ctx.meta.sessions += 1;
             ctx.meta.slots += session.user_slots();
-            ctx.put(&Key::Session(id), Kind::Session, &session);
-            ctx.put(&Key::Journal(journal), Kind::JournalEntry, &id);
+            ctx.put(&Key::Session(id), &session);
+            ctx.put(&Key::Journal(journal), &id);
             id
         }
     };
     let worker = &session.worker;
     // Also when it is reopened: a worker with another journal may have had the name meanwhile.
-    ctx.put(&Key::Worker(worker), Kind::WorkerEntry, &id);
+    ctx.put(&Key::Worker(worker), &id);
     delete_absent(ctx, worker)?;
     ctx.update_children_of_worker(worker)?;
     let mut dispositions = Vec::with_capacity(held.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX));
@@ -141,8 +140,8 @@ fn claim_name<V: View>(ctx: &ApplyContext<'_, V>, session: &mut Session) -> Resu
 }
 
 fn is_name_free<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
-    let holder: Option<Session> = match ctx.get(&Key::Worker(worker), Kind::WorkerEntry)? {
-        Some(id) => ctx.get(&Key::Session(id), Kind::Session)?,
+    let holder: Option<Session> = match ctx.get(&Key::Worker(worker))? {
+        Some(id) => ctx.get(&Key::Session(id))?,
         None => find_absent(ctx, worker)?.map(|absent| absent.session),
     };
     Ok(holder.is_none_or(|holder| ctx.caller.can_resume_session(&holder)))
@@ -190,7 +189,7 @@ pub(super) fn update_reporting_session<V: View>(
         }
         if reported.length > known.length {
             session.position = Some(reported);
-            ctx.put(&Key::Session(id), Kind::Session, &session);
+            ctx.put(&Key::Session(id), &session);
         }
     }
     Ok(session)
@@ -313,10 +312,7 @@ fn held_run_ids<V: View>(
     let (from, to) = keys::Running::with(id).all();
     let from = first.map_or(from, |run| Key::Running(id, run).encode());
     let keys = ctx.staged.scan(Table::Running, &from, &to, most)?;
-    let run = |key: &[u8]| {
-        decode_run(key).ok_or_else(|| StorageFault::Inconsistent("invalid key in the running list".into()))
-    };
-    keys.iter().map(|(key, _)| run(key)).collect()
+    keys.iter().map(|(key, _)| keys::Running::parts(key).map(|(_, run)| run)).collect()
 }
 
 fn held_run<V: View>(ctx: &ApplyContext<'_, V>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
@@ -334,7 +330,7 @@ fn close_or_remove<V: View>(
     let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {
         session.closing = true;
-        ctx.put(&Key::Session(id), Kind::Session, &session);
+        ctx.put(&Key::Session(id), &session);
     } else {
         remove(ctx, id, &session)?;
     }
@@ -345,12 +341,12 @@ fn close_or_remove<V: View>(
 
 /// Whether the lease of a session has expired.
 pub(super) fn is_lease_expired<V: View>(ctx: &ApplyContext<'_, V>, id: SessionId) -> Result<bool, StorageFault> {
-    let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
+    let session: Option<Session> = ctx.get(&Key::Session(id))?;
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
 fn load_session<V: View>(ctx: &ApplyContext<'_, V>, id: SessionId) -> Result<Session, HandlerError> {
-    let session: Option<Session> = ctx.get(&Key::Session(id), Kind::Session)?;
+    let session: Option<Session> = ctx.get(&Key::Session(id))?;
     let caller = ctx.caller.principal;
     // A worker can only act on its own session.
     let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
@@ -393,7 +389,7 @@ fn delete_worker_name<V: View>(
     worker: &str,
 ) -> Result<bool, StorageFault> {
     let worker = Key::Worker(worker);
-    let is_own = ctx.get::<SessionId>(&worker, Kind::WorkerEntry)? == Some(id);
+    let is_own = ctx.get::<SessionId>(&worker)? == Some(id);
     if is_own {
         ctx.delete(&worker);
     }

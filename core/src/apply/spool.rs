@@ -2,7 +2,6 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::{dequeue, submit, trigger};
-use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply, SpoolAction, SpoolOp, SpoolReleaseItem};
 use crate::error::Rejection;
 use crate::ids::TaskId;
@@ -29,7 +28,7 @@ pub(super) fn apply_spooled_operations<V: View>(
             break;
         }
         let key = Key::Spool(item.seq);
-        let Some(op) = ctx.get::<SpoolOp>(&key, Kind::SpoolOp)? else {
+        let Some(op) = ctx.get::<SpoolOp>(&key)? else {
             break;
         };
         if let SpoolAction::Enqueue(id) = op.action
@@ -112,7 +111,7 @@ pub(super) fn clear<V: View>(ctx: &mut ApplyContext<'_, V>, upto: u64) -> Result
         && !ctx.is_command_change_limit_reached()
     {
         let key = Key::Spool(ctx.meta.spool_head);
-        if let Some(op) = ctx.get::<SpoolOp>(&key, Kind::SpoolOp)? {
+        if let Some(op) = ctx.get::<SpoolOp>(&key)? {
             ctx.delete(&key);
             if let SpoolAction::Enqueue(id) = op.action {
                 ctx.delete_task(id)?;

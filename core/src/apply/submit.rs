@@ -2,7 +2,6 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::NewRun;
-use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply, SpoolAction};
 use crate::config::Config;
 use crate::error::{Rejection, StorageFault};
@@ -52,7 +51,7 @@ pub(super) fn submit<V: View>(
     }
     ctx.meta.last_task = id.0;
     let task = NewTask { spec, created_at: ctx.now(), by: principal, trace: ctx.trace, change: None };
-    ctx.put(&Key::Task(id), Kind::Task, &task);
+    ctx.put(&Key::Task(id), &task);
     for (label, value) in &spec.labels {
         ctx.put_key(&Key::Label(&spec.namespace, label, value, id));
     }
@@ -135,7 +134,7 @@ impl<V: View> ApplyContext<'_, V> {
             trace: self.trace,
             action,
         };
-        self.put(&Key::Spool(self.meta.spool_tail), Kind::SpoolOp, &op);
+        self.put(&Key::Spool(self.meta.spool_tail), &op);
         self.meta.spool_tail += 1;
         if self.meta.shutdown.is_none() {
             self.emit_effect(LeaderHint::WakeDrain);

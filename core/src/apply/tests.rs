@@ -2,7 +2,6 @@
 
 use super::{LogPosition, apply_entry};
 use crate::check::check;
-use crate::codec::Kind;
 use crate::command::{AssignItem, Command, CommandWithOrigin, Entry, FireItem, Reply, SpoolReleaseItem};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId, TaskRef};
@@ -63,7 +62,7 @@ impl State {
     }
 
     fn meta(&self) -> SchedulerMetadata {
-        read_record(&self.tables, &Key::Meta, Kind::Meta).unwrap().unwrap()
+        read_record(&self.tables, &Key::Meta).unwrap().unwrap()
     }
 
     /// Applies an entry. Returns the replies and the number of changed records.

@@ -9,7 +9,6 @@ use super::ctx::{ApplyContext, HandlerError, wrong_task_state};
 use super::move_task::reschedule;
 use super::submit::task_reply;
 use super::update::update;
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -33,7 +32,7 @@ impl<V: View> ApplyContext<'_, V> {
     ) -> Result<Option<Reply>, HandlerError> {
         let Some(name) = &spec.name else { return Ok(None) };
         let (key, taken) = (Key::Name(&spec.namespace, name), |by| Rejection::NameTaken { name: name.clone(), by });
-        if let Some(by) = self.get(&key, Kind::NameEntry)? {
+        if let Some(by) = self.get(&key)? {
             let holder = self.status(by)?;
             if holder.policy.if_exists.is_none() || policy.if_exists.is_none() && holder.is_unfinished_unique() {
                 return Err(taken(by).into());
@@ -60,16 +59,16 @@ impl<V: View> ApplyContext<'_, V> {
                 }
             }
             tasks.push(id);
-            self.put(&unique_tasks_key(spec), Kind::UniqueTasks, &tasks);
+            self.put(&unique_tasks_key(spec), &tasks);
         }
-        self.put(&key, Kind::NameEntry, &id);
+        self.put(&key, &id);
         Ok(None)
     }
 
     /// Frees the name of a task, unless a later task has taken it.
     pub(super) fn free_name(&mut self, id: TaskId, spec: &TaskSpec) -> Result<(), StorageFault> {
         if let Some(key) = spec.name.as_ref().map(|name| Key::Name(&spec.namespace, name))
-            && self.get(&key, Kind::NameEntry)? == Some(id)
+            && self.get(&key)? == Some(id)
         {
             self.delete(&key);
         }
@@ -114,8 +113,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(false);
         }
         let spec = self.unique_spec(id)?;
-        let holder: Option<TaskId> =
-            self.get(&Key::Name(&spec.namespace, spec.name.as_deref().unwrap_or_default()), Kind::NameEntry)?;
+        let holder: Option<TaskId> = self.get(&Key::Name(&spec.namespace, spec.name.as_deref().unwrap_or_default()))?;
         Ok(holder != Some(id))
     }
 
@@ -135,12 +133,12 @@ impl<V: View> ApplyContext<'_, V> {
             }
             _ => return Ok(()),
         };
-        self.put(&unique_tasks_key(&spec), Kind::UniqueTasks, &vec![other]);
+        self.put(&unique_tasks_key(&spec), &vec![other]);
         let Some(status) = self.find_status(other)? else {
             return Ok(());
         };
         if let Some(name) = spec.name.as_ref().filter(|_| status.state != TaskState::Terminated) {
-            self.put(&Key::Name(&spec.namespace, name), Kind::NameEntry, &other);
+            self.put(&Key::Name(&spec.namespace, name), &other);
         }
         for run in self.live_runs(other, &status)? {
             if run.state == RunState::Pending(Successor) {
@@ -152,11 +150,11 @@ impl<V: View> ApplyContext<'_, V> {
     }
 
     fn unique_tasks(&self, spec: &TaskSpec) -> Result<Vec<TaskId>, StorageFault> {
-        Ok(self.get(&unique_tasks_key(spec), Kind::UniqueTasks)?.unwrap_or_default())
+        Ok(self.get(&unique_tasks_key(spec))?.unwrap_or_default())
     }
 
     fn unique_spec(&self, id: TaskId) -> Result<TaskSpec, StorageFault> {
-        let spec = self.get(&Key::Task(id), Kind::Task)?.map(|task: Task| task.spec);
+        let spec = self.get(&Key::Task(id))?.map(|task: Task| task.spec);
         spec.ok_or_else(|| StorageFault::Inconsistent(format!("task {id} has no definition")))
     }
 

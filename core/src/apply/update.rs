@@ -6,7 +6,6 @@
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::move_task::{record_due_occurrences, reschedule};
 use super::submit::task_reply;
-use crate::codec::Kind;
 use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -123,7 +122,7 @@ fn check_update<V: View>(
         .into());
     }
     if let Some(name) = spec.name.as_ref().filter(|_| spec.name != stored.spec.name)
-        && let Some(by) = ctx.get(&Key::Name(&spec.namespace, name), Kind::NameEntry)?
+        && let Some(by) = ctx.get(&Key::Name(&spec.namespace, name))?
     {
         return Err(Rejection::NameTaken { name: name.clone(), by }.into());
     }
@@ -158,7 +157,7 @@ fn update_name_and_label_indexes<V: View>(ctx: &mut ApplyContext<'_, V>, id: Tas
             ctx.delete(&Key::Name(&old.namespace, name));
         }
         if let Some(name) = &new.name {
-            ctx.put(&Key::Name(&new.namespace, name), Kind::NameEntry, &id);
+            ctx.put(&Key::Name(&new.namespace, name), &id);
         }
     }
     if old.labels != new.labels {

@@ -2,13 +2,12 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::Principal;
-use crate::codec::Kind;
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
 use crate::session::{AbsentWorker, DrainedWorker};
-use crate::tables::{Key, Table, View, keys};
+use crate::tables::{Key, View, keys};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.
@@ -22,8 +21,7 @@ pub(super) fn drain<V: View>(
         return Ok(Reply::Done);
     }
     require_worker(ctx, worker)?;
-    let (from, to) = keys::Drained::all();
-    let drained = ctx.staged.scan(Table::Sessions, &from, &to, limits::DRAINED_WORKERS_MAX)?;
+    let drained = keys::Drained::prefix().scan(&*ctx.staged, limits::DRAINED_WORKERS_MAX)?;
     if drained.len() >= limits::DRAINED_WORKERS_MAX {
         return Err(Rejection::invalid(
             "worker",
@@ -36,9 +34,9 @@ pub(super) fn drain<V: View>(
     }
     let record =
         DrainedWorker { worker: worker.to_owned(), since: ctx.now(), by: principal.to_owned(), note: note.to_owned() };
-    ctx.put(&Key::Drained(worker), Kind::Drained, &record);
-    if let Some(id) = ctx.get(&Key::Worker(worker), Kind::WorkerEntry)?
-        && let Some(session) = ctx.get(&Key::Session(id), Kind::Session)?
+    ctx.put(&Key::Drained(worker), &record);
+    if let Some(id) = ctx.get(&Key::Worker(worker))?
+        && let Some(session) = ctx.get(&Key::Session(id))?
     {
         ctx.free_capacity_of_worker(&session)?;
     }
@@ -75,7 +73,7 @@ pub(super) fn find_absent<V: View>(
     ctx: &ApplyContext<'_, V>,
     worker: &str,
 ) -> Result<Option<AbsentWorker>, StorageFault> {
-    ctx.get(&Key::Absent(worker), Kind::Absent)
+    ctx.get(&Key::Absent(worker))
 }
 
 /// Remembers a worker whose session has ended. If its token has left too many, the one that has been absent longest is forgotten.
@@ -84,16 +82,14 @@ pub(super) fn remember_absent<V: View>(
     absent: &AbsentWorker,
 ) -> Result<(), StorageFault> {
     let worker = &absent.session.worker;
-    ctx.put(&Key::Absent(worker), Kind::Absent, absent);
+    ctx.put(&Key::Absent(worker), absent);
     let Principal::Token(token) = absent.session.principal else {
         return Ok(());
     };
     ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
-    let (from, to) = keys::AbsentOfToken::with(token).all();
-    let names = ctx.staged.scan(Table::Sessions, &from, &to, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
+    let names = keys::AbsentOfToken::with(token).scan(&*ctx.staged, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
     if let Some((key, _)) = names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX) {
-        let (_, _, oldest) = keys::AbsentOfToken::decode(key)
-            .ok_or_else(|| StorageFault::Inconsistent("invalid key of an absent worker".into()))?;
+        let (_, _, oldest) = keys::AbsentOfToken::parts(key)?;
         delete_absent(ctx, oldest)?;
         ctx.update_children_of_worker(oldest)?;
     }
@@ -114,12 +110,12 @@ pub(super) fn delete_absent<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str
 
 /// Whether an operator has drained the worker.
 pub(super) fn is_drained<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
-    Ok(ctx.get::<DrainedWorker>(&Key::Drained(worker), Kind::Drained)?.is_some())
+    Ok(ctx.get::<DrainedWorker>(&Key::Drained(worker))?.is_some())
 }
 
 /// Rejects unknown worker names, which are usually typing errors.
 fn require_worker<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<(), HandlerError> {
-    match ctx.get::<SessionId>(&Key::Worker(worker), Kind::WorkerEntry)? {
+    match ctx.get::<SessionId>(&Key::Worker(worker))? {
         Some(_) => Ok(()),
         None if find_absent(ctx, worker)?.is_some() => Ok(()),
         None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),

@@ -1,6 +1,5 @@
 //! Limits of a task's earlier definitions.
 
-use crate::codec::Kind;
 use crate::ids::TaskRef;
 use crate::limits::REVISIONS_MAX;
 use crate::revisions::read_revisions;
@@ -33,7 +32,7 @@ fn revisions_are_limited_in_number_and_size() {
             let items = vec![CommandWithOrigin::from_leader(command)];
             tables.apply(number, Timestamp::EPOCH, items).expect("no fault");
         }
-        let task: Option<Task> = read_record(&tables, &Key::Task(TaskId(1)), Kind::Task).expect("readable");
+        let task: Option<Task> = read_record(&tables, &Key::Task(TaskId(1))).expect("readable");
         let earlier = read_revisions(&tables, TaskId(1), &task.expect("a task")).expect("readable");
         let numbers: Vec<u64> = earlier.iter().map(|(task, _)| task.last_change().revision).collect();
         assert_eq!(numbers, (30 - kept..30).rev().collect::<Vec<_>>(), "{bytes} bytes");

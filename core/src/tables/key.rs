@@ -2,13 +2,15 @@
 //!
 //! Each kind of key is declared once, with its typed parts, its table and, where kinds share a table, a tag as its first byte. The
 //! declaration yields a variant of [`Key`], which names one entry, and a type in [`keys`], which gives ranges and decodes what a scan
-//! returns. Tags and the order of parts are a disk format. Values are not described here: see [`crate::codec`].
+//! returns. Tags and the order of parts are a disk format. The key of a record also names the [`Kind`] of its value, so no
+//! reader or writer has to. An index entry has no value.
 
 mod part;
 
 pub use part::{KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry};
 
 use super::{AuditLogPart, Pair, Table, View};
+use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::{RequestKey, RunId, SessionId, TaskId};
 use crate::task::RunOutcome;
@@ -23,15 +25,16 @@ macro_rules! nested {
 
 /// Defines the type in [`keys`] for one kind of key. A key without parts needs none.
 macro_rules! key_kind {
-    ($kind:ident $tag:tt) => {};
-    ($kind:ident $tag:tt $first:ty $(, $rest:ty)*) => {
+    ($kind:ident $table:ident $tag:tt) => {};
+    ($kind:ident $table:ident $tag:tt $first:ty $(, $rest:ty)*) => {
         #[doc = concat!("The keys [`Key::", stringify!($kind), "`](super::Key::", stringify!($kind), ").")]
         #[derive(Debug)]
         pub struct $kind;
 
         impl<'a> $kind {
-            fn prefix() -> KeyPrefix<nested!($first $(, $rest)*)> {
-                KeyPrefix::new(&$tag)
+            /// Returns the prefix that all keys of this kind share.
+            pub fn prefix() -> KeyPrefix<nested!($first $(, $rest)*)> {
+                KeyPrefix::new(Table::$table, &$tag)
             }
 
             /// Returns the range of all keys of this kind.
@@ -66,13 +69,22 @@ macro_rules! key_kind {
                 let parts = (<$first>::read(&mut rest)? $(, <$rest>::read(&mut rest)?)*);
                 rest.is_empty().then_some(parts)
             }
+
+            /// Returns the parts of a key that must be of this kind.
+            ///
+            /// # Errors
+            /// The key is damaged.
+            #[allow(unused_parens, reason = "as for `decode`")]
+            pub fn parts(key: &'a [u8]) -> Result<($first $(, $rest)*), StorageFault> {
+                Self::decode(key).ok_or_else(|| Table::$table.invalid_key())
+            }
         }
     };
 }
 
-/// Defines all keys, from rows of the form `Kind(parts) in Table = tag;`.
+/// Defines all keys, from rows of the form `Name(parts) in Table = tag => Kind;`.
 macro_rules! define_keys {
-    ($($(#[$doc:meta])* $kind:ident $(($($part:ident: $type:ty),*))? in $table:ident $(= $tag:literal)?;)*) => {
+    ($($(#[$doc:meta])* $kind:ident $(($($part:ident: $type:ty),*))? in $table:ident $(= $tag:literal)? $(=> $record:ident)?;)*) => {
         /// The key of a record or of an index entry.
         #[derive(Clone, PartialEq, Debug)]
         pub enum Key<'a> {
@@ -100,12 +112,20 @@ macro_rules! define_keys {
             }
         }
 
+        /// Returns the kind of the record under an encoded key, or `None` for an index entry.
+        pub(crate) fn record_kind(table: Table, key: &[u8]) -> Option<Kind> {
+            match (table, key) {
+                $((Table::$table, [$($tag,)? ..]) => [$(Kind::$record)?].first().copied(),)*
+                _ => None,
+            }
+        }
+
         /// Ranges and decoding for each kind of [`Key`]. For example, `keys::Blocked::with(namespace).with(group).all()` is the range of
         /// a group's blocked runs.
         pub mod keys {
             use super::*;
 
-            $(key_kind!($kind [$($tag)?] $($($type),*)?);)*
+            $(key_kind!($kind $table [$($tag)?] $($($type),*)?);)*
         }
 
         #[cfg(test)]
@@ -115,15 +135,15 @@ macro_rules! define_keys {
 
 define_keys! {
     /// A task definition.
-    Task(task: TaskId) in Tasks;
+    Task(task: TaskId) in Tasks => Task;
     /// An earlier definition of a task, by number.
-    Revision(task: TaskId, number: u64) in Revisions;
+    Revision(task: TaskId, number: u64) in Revisions => Task;
     /// A task status.
-    Status(task: TaskId) in Status;
+    Status(task: TaskId) in Status => TaskStatus;
     /// A run.
-    Run(run: RunId) in Runs;
+    Run(run: RunId) in Runs => Run;
     /// An operation in the spool.
-    Spool(number: u64) in Spool;
+    Spool(number: u64) in Spool => SpoolOp;
     /// An entry of the waiting queue, by priority (highest first) and due time. [`scan_waiting_queue`] merges the priorities.
     Waiting(priority: i8, due: Timestamp, entry: WaitingEntry) in Waiting;
     /// A ready run.
@@ -158,101 +178,101 @@ define_keys! {
     FailedJob(namespace: &'a str, queue: &'a str, ended: Timestamp, task: TaskId) in Ended = 6;
 
     /// A ledger line.
-    Ledger(task: TaskId, line: u64) in Ledger;
+    Ledger(task: TaskId, line: u64) in Ledger => LedgerLine;
     /// Outcomes of a task's occurrences up to an instant: spans, or a range (`true`).
-    Outcomes(task: TaskId, is_range: bool, until: Timestamp) in Outcomes;
+    Outcomes(task: TaskId, is_range: bool, until: Timestamp) in Outcomes => Outcomes;
     /// A task name, by namespace.
-    Name(namespace: &'a str, name: &'a str) in Names;
+    Name(namespace: &'a str, name: &'a str) in Names => NameEntry;
     /// A task with a label, by namespace, label and value.
     Label(namespace: &'a str, label: &'a str, value: &'a str, task: TaskId) in Labels;
 
     /// Capacity in use of a group, by namespace and name.
-    Group(namespace: &'a str, name: &'a str) in Groups = 1;
+    Group(namespace: &'a str, name: &'a str) in Groups = 1 => GroupCapacity;
     /// A blocked run of a group, in the order of the ready list.
     Blocked(namespace: &'a str, group: &'a str, priority: i8, due: Timestamp, run: RunId) in Groups = 2;
     /// A task that waits for the end of another.
     Dependent(upstream: TaskId, downstream: TaskId) in Groups = 3;
     /// Recent starts of a group with a rate, by namespace and name.
-    StartLog(namespace: &'a str, group: &'a str) in Groups = 4;
+    StartLog(namespace: &'a str, group: &'a str) in Groups = 4 => StartLog;
     /// Expiry of that record.
     StartLogExpiry(at: Timestamp, namespace: &'a str, group: &'a str) in Groups = 5;
     /// The unique tasks that have not ended, by namespace and name.
-    UniqueTasks(namespace: &'a str, name: &'a str) in Groups = 6;
+    UniqueTasks(namespace: &'a str, name: &'a str) in Groups = 6 => UniqueTasks;
     /// Counters of a queue, by namespace and name.
-    Queue(namespace: &'a str, name: &'a str) in Groups = 7;
+    Queue(namespace: &'a str, name: &'a str) in Groups = 7 => QueueCounts;
     /// A run that a task still has to follow: that task, then the number in its list.
-    Followed(task: TaskId, number: u64) in Groups = 12;
+    Followed(task: TaskId, number: u64) in Groups = 12 => FollowedRun;
     /// A task that needs another, by namespace and the name of the needed one.
     NeededBy(namespace: &'a str, name: &'a str, task: TaskId) in Groups = 16;
     /// An unmet need of a run, by needed task and occurrence. The time is [`Timestamp::MIN`] until the run is paired.
     Need(task: TaskId, at: Timestamp, run: RunId) in Groups = 17;
 
     /// A session.
-    Session(session: SessionId) in Sessions = 1;
+    Session(session: SessionId) in Sessions = 1 => Session;
     /// The newest session of a worker.
-    Worker(name: &'a str) in Sessions = 2;
+    Worker(name: &'a str) in Sessions = 2 => WorkerEntry;
     /// A drained worker.
-    Drained(worker: &'a str) in Sessions = 3;
+    Drained(worker: &'a str) in Sessions = 3 => Drained;
     /// The session of a worker's journal.
-    Journal(id: u128) in Sessions = 4;
+    Journal(id: u128) in Sessions = 4 => JournalEntry;
     /// A remembered worker without a session.
-    Absent(worker: &'a str) in Sessions = 5;
+    Absent(worker: &'a str) in Sessions = 5 => Absent;
     /// Index of the remembered workers of a token, by their last contact.
     AbsentOfToken(token: u64, since: Timestamp, worker: &'a str) in Sessions = 6;
 
     /// A remembered reply under a key of the client library.
-    ClientRequest(expires: Timestamp, nonce: u128, owner: u64) in Requests = 1;
+    ClientRequest(expires: Timestamp, nonce: u128, owner: u64) in Requests = 1 => Reply;
     /// A remembered reply under a key that the caller chose.
-    CallerRequest(namespace: &'a str, key: &'a str, owner: u64) in Requests = 2;
+    CallerRequest(namespace: &'a str, key: &'a str, owner: u64) in Requests = 2 => Reply;
     /// Expiry of a reply under a caller's key, by namespace, key and owner.
-    CallerKeyExpiry(at: Timestamp, namespace: &'a str, key: &'a str, owner: u64) in Requests = 3;
+    CallerKeyExpiry(at: Timestamp, namespace: &'a str, key: &'a str, owner: u64) in Requests = 3 => RequestExpiry;
     /// Number of the callers' request keys of a namespace.
-    KeyCount(namespace: &'a str) in Requests = 4;
+    KeyCount(namespace: &'a str) in Requests = 4 => KeyCount;
 
     /// The record of counters.
-    Meta in Meta = 0;
+    Meta in Meta = 0 => Meta;
     /// The record of cluster settings.
-    Config in Meta = 1;
+    Config in Meta = 1 => Config;
     /// Totals of the minute that begins at this instant.
-    Minute(begins: Timestamp) in Meta = 2;
+    Minute(begins: Timestamp) in Meta = 2 => Minute;
 
     /// A calendar, by namespace and name.
-    Calendar(namespace: &'a str, name: &'a str) in Calendars = 1;
+    Calendar(namespace: &'a str, name: &'a str) in Calendars = 1 => Calendar;
     /// Number of calendars in a namespace.
-    CalendarCount(namespace: &'a str) in Calendars = 2;
+    CalendarCount(namespace: &'a str) in Calendars = 2 => CalendarCount;
     /// A task that uses a calendar.
     CalendarUse(namespace: &'a str, name: &'a str, task: TaskId) in Calendars = 3;
     /// Status of a calendar's source, by namespace and name.
-    SourceStatus(namespace: &'a str, name: &'a str) in Calendars = 4;
+    SourceStatus(namespace: &'a str, name: &'a str) in Calendars = 4 => SourceStatus;
 
     /// An access token.
-    AccessToken(id: u64) in Access = 1;
+    AccessToken(id: u64) in Access = 1 => AccessToken;
     /// Expiry of an access token.
     TokenExpiry(at: Timestamp, id: u64) in Access = 2;
     /// Rules of a namespace.
-    Namespace(name: &'a str) in Access = 3;
+    Namespace(name: &'a str) in Access = 3 => Namespace;
     /// Number of tasks in a namespace that use its quota.
-    TaskCount(namespace: &'a str) in Access = 4;
+    TaskCount(namespace: &'a str) in Access = 4 => TaskCount;
     /// A secret, by namespace and name.
-    Secret(namespace: &'a str, name: &'a str) in Access = 5;
+    Secret(namespace: &'a str, name: &'a str) in Access = 5 => Secret;
     /// The record of cluster keys.
-    Trust in Access = 6;
+    Trust in Access = 6 => Trust;
     /// An identity provider, by name.
-    Provider(name: &'a str) in Access = 11;
+    Provider(name: &'a str) in Access = 11 => Provider;
     /// The token of a person who has signed on, by provider, subject and id.
     PersonToken(provider: &'a str, subject: &'a str, id: u64) in Access = 12;
 
     /// A line of the audit log.
-    Audit(part: AuditLogPart, line: u64) in Audit;
+    Audit(part: AuditLogPart, line: u64) in Audit => AuditLine;
     /// A task in a list, of its namespace or of all namespaces (`None`).
     Listed(list: TaskList, namespace: Option<&'a str>, at: Timestamp, task: TaskId) in Lists;
 
     /// A notification that waits to be sent.
-    Notice(number: u64) in Notices = 1;
+    Notice(number: u64) in Notices = 1 => Notice;
     /// An open problem, by kind, namespace and subject.
-    Problem(kind: u8, namespace: &'a str, subject: &'a str) in Notices = 2;
+    Problem(kind: u8, namespace: &'a str, subject: &'a str) in Notices = 2 => Problem;
     /// A channel, by name.
-    Channel(name: &'a str) in Notices = 3;
+    Channel(name: &'a str) in Notices = 3 => Channel;
 }
 
 /// Returns the bytes of a single part.

@@ -11,6 +11,7 @@ mod staged;
 
 pub use audit::{AuditLogPart, AuditLogPosition};
 pub use inline_key::InlineKey;
+pub(crate) use key::record_kind;
 pub use key::{
     Key, KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry, decode_run, decode_trailing_number,
     decode_trailing_task_id, decode_waiting_queue_key, keys, scan_waiting_queue,
@@ -95,6 +96,13 @@ tables! {
     Notices = "notices",
     /// Earlier definitions of tasks, by task and number.
     Revisions = "revisions",
+}
+
+impl Table {
+    /// Returns the fault for a key of this table that cannot be decoded.
+    pub(crate) fn invalid_key(self) -> StorageFault {
+        StorageFault::Inconsistent(format!("invalid key in table {}", self.name()))
+    }
 }
 
 /// A stored key and value.

@@ -1,7 +1,7 @@
-//! Reads records from the tables.
+//! Reads records from the tables: a single one by its key, or all whose keys share a prefix.
 
-use super::{Key, Table, View};
-use crate::codec::{Kind, decode};
+use super::{Key, KeyPart, KeyPrefix, Pair, SchedulerMetadata, Table, View, record_kind};
+use crate::codec::decode;
 use crate::error::StorageFault;
 use crate::text::hex;
 use serde::de::DeserializeOwned;
@@ -10,31 +10,76 @@ use serde::de::DeserializeOwned;
 ///
 /// # Errors
 /// When the table cannot be read or the record cannot be decoded. The fault names table and key.
-pub fn read_record<T: DeserializeOwned>(
-    view: &impl View,
-    key: &Key<'_>,
-    kind: Kind,
-) -> Result<Option<T>, StorageFault> {
+pub fn read_record<T: DeserializeOwned>(view: &impl View, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
     let (table, bytes) = (key.table(), key.encode());
-    match view.get(table, &bytes)? {
-        Some(value) => decode_record(table, &bytes, kind, &value).map(Some),
-        None => Ok(None),
-    }
+    view.get(table, &bytes)?.map(|value| decode_record(table, &bytes, &value)).transpose()
 }
 
 /// Decodes the value of a record.
 ///
 /// # Errors
 /// When the value cannot be decoded. The fault names table and key.
-pub fn decode_record<T: DeserializeOwned>(
-    table: Table,
-    key: &[u8],
-    kind: Kind,
-    value: &[u8],
-) -> Result<T, StorageFault> {
-    decode(kind, value).map_err(|e| damaged_record_fault(table, key, e.to_string()))
+pub fn decode_record<T: DeserializeOwned>(table: Table, key: &[u8], value: &[u8]) -> Result<T, StorageFault> {
+    let kind = record_kind(table, key).ok_or_else(|| table.invalid_key())?;
+    decode(kind, value).map_err(|e| StorageFault::Damaged {
+        table: table.name(),
+        key: hex(key),
+        problem: e.to_string(),
+    })
 }
 
-fn damaged_record_fault(table: Table, key: &[u8], problem: String) -> StorageFault {
-    StorageFault::Damaged { table: table.name(), key: hex(key), problem }
+impl SchedulerMetadata {
+    /// Reads the counters and switches.
+    ///
+    /// # Errors
+    /// The table cannot be read, or is damaged.
+    pub fn read(view: &impl View) -> Result<Self, StorageFault> {
+        Ok(read_record(view, &Key::Meta)?.unwrap_or_default())
+    }
+}
+
+impl<Rest> KeyPrefix<Rest> {
+    /// Returns the first `limit` keys with this prefix and their values, both still encoded.
+    ///
+    /// # Errors
+    /// The table cannot be read, or is damaged.
+    pub fn scan(self, view: &impl View, limit: usize) -> Result<Vec<Pair>, StorageFault> {
+        let table = self.table;
+        let (from, to) = self.all();
+        view.scan(table, &from, &to, limit)
+    }
+
+    /// Returns the first `limit` records with this prefix, each with its encoded key.
+    ///
+    /// # Errors
+    /// The table cannot be read, or is damaged.
+    pub fn records<T: DeserializeOwned>(
+        self,
+        view: &impl View,
+        limit: usize,
+    ) -> Result<Vec<(Vec<u8>, T)>, StorageFault> {
+        let table = self.table;
+        let decode = |(key, value): Pair| decode_record(table, &key, &value).map(|record| (key, record));
+        self.scan(view, limit)?.into_iter().map(decode).collect()
+    }
+
+    /// Returns the first `limit` records with this prefix, without their keys.
+    ///
+    /// # Errors
+    /// The table cannot be read, or is damaged.
+    pub fn values<T: DeserializeOwned>(self, view: &impl View, limit: usize) -> Result<Vec<T>, StorageFault> {
+        Ok(self.records(view, limit)?.into_iter().map(|(_, record)| record).collect())
+    }
+}
+
+impl<Last: for<'a> KeyPart<'a>> KeyPrefix<(Last, ())> {
+    /// Returns the first `limit` ids that an index lists under this prefix. An id is the last part of its key.
+    ///
+    /// # Errors
+    /// The table cannot be read, or is damaged.
+    pub fn ids(self, view: &impl View, limit: usize) -> Result<Vec<Last>, StorageFault> {
+        let (table, start) = (self.table, self.bytes.len());
+        let decode = |(key, _): Pair| Last::read(&mut &key[start..]).ok_or_else(|| table.invalid_key());
+        self.scan(view, limit)?.into_iter().map(decode).collect()
+    }
 }

@@ -241,7 +241,6 @@ impl<V: View> View for StagedView<V> {
 mod tests {
     use super::*;
     use crate::apply::{LogPosition, apply_entry};
-    use crate::codec::Kind;
     use crate::command::{Command, CommandWithOrigin, Entry};
     use crate::limits::COMPARE_INTERVAL_ENTRIES;
     use crate::tables::{Key, MemTables, SchedulerMetadata, read_record};
@@ -275,7 +274,7 @@ mod tests {
             let changes = staged.into_changes();
             tables.write(changes);
         }
-        read_record(&tables, &Key::Meta, Kind::Meta).unwrap().unwrap()
+        read_record(&tables, &Key::Meta).unwrap().unwrap()
     }
 
     #[test]

@@ -13,7 +13,7 @@ use sched_core::tables::{
 use sched_core::{Command, CommandWithOrigin, Timestamp};
 
 fn read_meta(state: &State) -> SchedulerMetadata {
-    let meta = read_record(&state.tables, &Key::Meta, Kind::Meta);
+    let meta = read_record(&state.tables, &Key::Meta);
     meta.expect("readable").expect("written")
 }
 

@@ -102,7 +102,7 @@ impl Machine {
     fn fire(&mut self, now: i64, leader_since: i64) {
         loop {
             let status: TaskStatus =
-                read_record(&self.tables, &Key::Status(TASK), Kind::TaskStatus).expect("readable").expect("the task");
+                read_record(&self.tables, &Key::Status(TASK)).expect("readable").expect("the task");
             let none = Calendars::default();
             let mut due = Occurrences::new(&self.recurrence, &none);
             let Some(item) = plan_fire(TASK, &status, &mut due, Timestamp::from_millis(now)) else {

@@ -139,8 +139,8 @@ pub(crate) fn read_state(runner: &ScriptRunner, now: i64) -> State {
 }
 
 impl Records {
-    fn get<T: DeserializeOwned>(&self, key: &Key<'_>, kind: Record) -> Option<T> {
-        tables::read_record(&self.0, key, kind).expect("readable")
+    fn get<T: DeserializeOwned>(&self, key: &Key<'_>) -> Option<T> {
+        tables::read_record(&self.0, key).expect("readable")
     }
 
     fn keys(&self, table: Table, (from, to): (Vec<u8>, Vec<u8>)) -> Vec<Vec<u8>> {
@@ -155,12 +155,12 @@ impl Records {
     }
 
     fn meta(&self) -> SchedulerMetadata {
-        self.get(&Key::Meta, Record::Meta).unwrap_or_default()
+        self.get(&Key::Meta).unwrap_or_default()
     }
 
     fn task(&self, id: u64) -> Option<(TaskSpec, TaskStatus)> {
-        let task: Task = self.get(&Key::Task(TaskId(id)), Record::Task)?;
-        Some((task.spec, self.get(&Key::Status(TaskId(id)), Record::TaskStatus)?))
+        let task: Task = self.get(&Key::Task(TaskId(id)))?;
+        Some((task.spec, self.get(&Key::Status(TaskId(id)))?))
     }
 
     /// Returns a table that differs, apart from those that record the time or the request itself.
@@ -203,8 +203,8 @@ impl Records {
     }
 
     fn show_task(&self, id: u64) -> state::Task {
-        let task: Task = self.get(&Key::Task(TaskId(id)), Record::Task).expect("a task");
-        let status: TaskStatus = self.get(&Key::Status(TaskId(id)), Record::TaskStatus).expect("a task");
+        let task: Task = self.get(&Key::Task(TaskId(id))).expect("a task");
+        let status: TaskStatus = self.get(&Key::Status(TaskId(id))).expect("a task");
         let (revision, spec) = (task.last_change().revision, task.spec);
         let is_counted_out = status.next == NextRun::Never && spec.bounds.count.is_some();
         let lines = self.all::<LedgerLine>(Table::Ledger, keys::Ledger::with(TaskId(id)).all(), Record::LedgerLine);
@@ -245,7 +245,7 @@ impl Records {
 
     fn calendars(&self, spec: &TaskSpec) -> Calendars {
         let compiled = |name: &String| {
-            let calendar: Calendar = self.get(&Key::Calendar(&spec.namespace, name), Record::Calendar)?;
+            let calendar: Calendar = self.get(&Key::Calendar(&spec.namespace, name))?;
             let times = ClosedTimes::compile(&calendar.spec, &Utc).expect("a valid calendar");
             Some((name.clone(), Arc::new(times)))
         };
@@ -262,7 +262,7 @@ impl Records {
 
     /// Returns the kept earlier definitions of a task by their numbers, newest first.
     pub(crate) fn revisions(&self, id: u64) -> Vec<(u64, Definition)> {
-        let task: Task = self.get(&Key::Task(TaskId(id)), Record::Task).expect("a task");
+        let task: Task = self.get(&Key::Task(TaskId(id))).expect("a task");
         let earlier = read_revisions(&self.0, TaskId(id), &task).expect("readable");
         let numbered = |(task, _): (Task, _)| (task.last_change().revision, Definition(task.spec));
         earlier.into_iter().map(numbered).collect()
@@ -358,7 +358,7 @@ impl Records {
         if meta.shutdown.is_some() {
             return Vec::new();
         }
-        if let Some(op) = self.get::<SpoolOp>(&Key::Spool(meta.spool_head), Record::SpoolOp) {
+        if let Some(op) = self.get::<SpoolOp>(&Key::Spool(meta.spool_head)) {
             let task = match op.action {
                 SpoolAction::Enqueue(id) => self.task(id.0),
                 _ => None,
@@ -422,10 +422,7 @@ impl Records {
                 let (mut spec, mut status) = self.task(*id).expect("a task");
                 spec.bounds.calendars.clear();
                 // A need outlives its task, and then no file can state it.
-                status
-                    .policy
-                    .needs
-                    .retain(|name| self.get::<TaskId>(&Key::Name(&spec.namespace, name), Record::NameEntry).is_some());
+                status.policy.needs.retain(|name| self.get::<TaskId>(&Key::Name(&spec.namespace, name)).is_some());
                 let (spec, policy, first) = (Box::new(spec), Box::new(status.policy), NextRun::At(time(now + 1)));
                 let items = vec![CommandWithOrigin::from_leader(Command::Submit { spec, policy, first })];
                 let (term, now) = (1, time(now));

@@ -6,14 +6,13 @@ use sched_core::access::{
     TokenExchangeTerms,
 };
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::AccessChange;
 use sched_core::tables::{Key, read_record};
 use sched_core::{Command, CommandWithOrigin, NodeId, Outcome, Rejection};
 
 impl World {
     fn epoch(&self) -> u32 {
-        let trust: Option<ClusterKeyRecord> = read_record(&self.tables, &Key::Trust, Kind::Trust).expect("readable");
+        let trust: Option<ClusterKeyRecord> = read_record(&self.tables, &Key::Trust).expect("readable");
         trust.unwrap_or_default().epoch()
     }
 

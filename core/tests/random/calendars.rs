@@ -2,15 +2,13 @@
 
 use super::World;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
-use sched_core::codec::Kind;
 use sched_core::tables::{Key, SchedulerMetadata, read_record};
 use sched_core::{Command, TaskId};
 
 impl World {
     /// The current generation, sometimes an outdated one.
     pub(super) fn calendar_generation(&mut self) -> u64 {
-        let meta: SchedulerMetadata =
-            read_record(&self.tables, &Key::Meta, Kind::Meta).expect("readable").unwrap_or_default();
+        let meta: SchedulerMetadata = read_record(&self.tables, &Key::Meta).expect("readable").unwrap_or_default();
         meta.calendar_generation - u64::from(meta.calendar_generation > 0 && self.rng.one_in(10))
     }
 

@@ -1,7 +1,6 @@
 //! Random commands for one task with runs on each worker, so that updates meet its parents and children in every state.
 
 use super::{World, default_resolved_policy};
-use sched_core::codec::Kind;
 use sched_core::ids::TaskRef;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, read_record};
@@ -46,7 +45,7 @@ impl World {
 
     /// Replaces the policies and the action. Most of the new policies have `each_worker`.
     fn update_policy(&mut self, task: TaskId, generation: u64) -> Command {
-        let stored: Option<Task> = read_record(&self.tables, &Key::Task(task), Kind::Task).expect("readable");
+        let stored: Option<Task> = read_record(&self.tables, &Key::Task(task)).expect("readable");
         let mut spec = stored.expect("a task with a status").spec;
         for _ in 0..4 {
             let other = self.spec();

@@ -233,8 +233,7 @@ impl World {
         let mut items = Vec::new();
         for run in self.runs().iter().filter(|run| !run.state.is_terminal()) {
             let own = run.required_worker().filter(|_| !self.rng.one_in(5));
-            let own = own
-                .and_then(|name| read_record(&self.tables, &Key::Worker(name), Kind::WorkerEntry).expect("readable"));
+            let own = own.and_then(|name| read_record(&self.tables, &Key::Worker(name)).expect("readable"));
             let run = run.id;
             if let Some(session) = own.or_else(|| self.rng.pick(&self.sessions.clone()))
                 && !self.rng.one_in(3)
@@ -268,7 +267,7 @@ impl World {
             let next = self.next_time();
             let op: SpoolOp = decode(Kind::SpoolOp, &value).expect("operation");
             let status = Key::Status(op.action.task());
-            let status: Option<TaskStatus> = read_record(&self.tables, &status, Kind::TaskStatus).expect("readable");
+            let status: Option<TaskStatus> = read_record(&self.tables, &status).expect("readable");
             items.push(SpoolReleaseItem {
                 seq: keys::Spool::decode(&key).expect("spool key"),
                 generation: status.map_or(0, |status| status.generation),
@@ -529,8 +528,7 @@ fn run_seed(seed: u64, steps: u64) -> (usize, usize, usize) {
     }
     assert_eq!(sched_core::check::check_audit(&world.tables), Ok(Vec::new()), "seed {seed}");
     // Ensures that not all commands were rejected.
-    let meta: SchedulerMetadata =
-        read_record(&world.tables, &Key::Meta, Kind::Meta).expect("readable").expect("written");
+    let meta: SchedulerMetadata = read_record(&world.tables, &Key::Meta).expect("readable").expect("written");
     assert!(meta.last_task > steps / 40, "seed {seed}: only {} tasks", meta.last_task);
     (world.revoked.len(), children.len(), regrouped)
 }

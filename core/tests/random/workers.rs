@@ -2,7 +2,6 @@
 
 use super::World;
 use crate::rng::Rng;
-use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::session::{JournalPosition, Session};
@@ -57,8 +56,7 @@ impl World {
     /// Returns a session and its newest opening.
     pub(super) fn session_and_open_token(&mut self) -> (SessionId, AttemptToken) {
         let session = self.session();
-        let record: Option<Session> =
-            read_record(&self.tables, &Key::Session(session), Kind::Session).expect("readable");
+        let record: Option<Session> = read_record(&self.tables, &Key::Session(session)).expect("readable");
         (session, record.map_or(session.0, |session| session.bound))
     }
 

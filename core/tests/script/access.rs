@@ -171,7 +171,7 @@ pub(super) fn show(tables: &MemTables, out: &mut String) {
         let (version, key, by) = (secret.version, secret.value.epoch, secret.by);
         let _ = writeln!(out, "  secret {namespace}/{name} version={version} key={key} by {by}");
     }
-    let trust: Option<ClusterKeyRecord> = read_record(tables, &Key::Trust, Kind::Trust).expect("readable");
+    let trust: Option<ClusterKeyRecord> = read_record(tables, &Key::Trust).expect("readable");
     if let Some(trust) = trust {
         let epochs: Vec<&u32> = trust.keys.keys().collect();
         let _ = writeln!(out, "  keys {epochs:?} stored by {:?}", trust.stored_by);

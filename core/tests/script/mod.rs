@@ -144,13 +144,13 @@ impl ScriptRunner {
     }
 
     fn show_payload(&self, out: &mut String, id: &str) {
-        let task: Task = self.read(&Key::Task(TaskId(id.parse().expect("task id"))), Kind::Task).expect("task");
+        let task: Task = self.read(&Key::Task(TaskId(id.parse().expect("task id")))).expect("task");
         let _ = writeln!(out, "  payload {}", String::from_utf8_lossy(&task.spec.action.bytes));
     }
 
     /// Shows what the executor of a run gets.
     fn show_inputs(&self, out: &mut String, run: &str) {
-        let run: Run = self.read(&Key::Run(run_id(run)), Kind::Run).expect("run exists");
+        let run: Run = self.read(&Key::Run(run_id(run))).expect("run exists");
         let text = |(task, result): &(String, Vec<u8>)| format!("{task}={}", String::from_utf8_lossy(result));
         let inputs: Vec<String> = run.inputs.iter().map(text).collect();
         let follows = run.followed_run().map_or("-".to_owned(), |run| run.to_string());
@@ -160,7 +160,7 @@ impl ScriptRunner {
 
     /// Shows the workers that would get a child of a run.
     fn show_selected_workers(&self, out: &mut String, run: &str) {
-        let parent: Run = self.read(&Key::Run(run_id(run)), Kind::Run).expect("run exists");
+        let parent: Run = self.read(&Key::Run(run_id(run))).expect("run exists");
         let names = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
         let _ = writeln!(out, "  {} workers, the first is {:?}", names.len(), names.first());
     }
@@ -197,8 +197,8 @@ impl ScriptRunner {
         assert!(findings.is_empty(), "after {entry:?}:\n{findings:#?}");
     }
 
-    fn read<T: DeserializeOwned>(&self, key: &Key<'_>, kind: Kind) -> Option<T> {
-        read_record(&self.tables, key, kind).expect("readable")
+    fn read<T: DeserializeOwned>(&self, key: &Key<'_>) -> Option<T> {
+        read_record(&self.tables, key).expect("readable")
     }
 
     fn session(&self, worker: &str) -> SessionId {
@@ -211,7 +211,7 @@ impl ScriptRunner {
         if let Some(word) = line.options.get("bound") {
             return (session, token(word));
         }
-        let record: Option<Session> = self.read(&Key::Session(session), Kind::Session);
+        let record: Option<Session> = self.read(&Key::Session(session));
         (session, record.map_or(session.0, |session| session.bound))
     }
 
@@ -220,7 +220,7 @@ impl ScriptRunner {
         if let Some(word) = line.options.get("token") {
             return token(word);
         }
-        let record: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
+        let record: Run = self.read(&Key::Run(run)).expect("run exists");
         let (token, _) = record.state.current_attempt_and_session().expect("run has a holder; name the token");
         token
     }
@@ -230,7 +230,7 @@ impl ScriptRunner {
         if let Some(worker) = line.options.get("from") {
             return self.session(worker);
         }
-        let Some(record) = self.read::<Run>(&Key::Run(run), Kind::Run) else {
+        let Some(record) = self.read::<Run>(&Key::Run(run)) else {
             return *self.sessions.values().next().expect("some worker has a session");
         };
         let named = line.options.get("token").map(|word| token(word));
@@ -434,9 +434,9 @@ impl ScriptRunner {
             // The workers are those that the leader would select.
             "expand" => {
                 let run = run_id(word(0));
-                let parent: Run = self.read(&Key::Run(run), Kind::Run).expect("run exists");
+                let parent: Run = self.read(&Key::Run(run)).expect("run exists");
                 let workers = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
-                let status: TaskStatus = self.read(&Key::Status(run.task), Kind::TaskStatus).expect("task exists");
+                let status: TaskStatus = self.read(&Key::Status(run.task)).expect("task exists");
                 let generation = line.number("gen").unwrap_or(status.generation);
                 Command::Expand { run, generation, workers }
             }
@@ -512,7 +512,7 @@ impl ScriptRunner {
         for (key, value) in self.tables.scan(Table::Status, &[], &to, 1000).expect("readable") {
             let id = keys::Task::decode(&key).expect("task key");
             let status: TaskStatus = decode(Kind::TaskStatus, &value).expect("status");
-            let task: Task = self.read(&Key::Task(id), Kind::Task).expect("task");
+            let task: Task = self.read(&Key::Task(id)).expect("task");
             let name = task.spec.name.unwrap_or_default();
             let paused = if status.pause.is_some() { " paused" } else { "" };
             let _ = writeln!(
@@ -545,7 +545,7 @@ impl ScriptRunner {
                 if run.reason == RunReason::None { String::new() } else { format!(" ({})", run.reason) },
             );
         }
-        let meta: SchedulerMetadata = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
+        let meta: SchedulerMetadata = self.read(&Key::Meta).unwrap_or_default();
         let _ = writeln!(
             out,
             "  spooled={} waiting={} ready={} delayed={} running={} lost={} finished={} failed={} missed={} skipped={} stale={}",
@@ -587,7 +587,7 @@ impl ScriptRunner {
         for key in setting_keys().filter(|key| config.is_set(key)) {
             let _ = writeln!(out, "  {key} = {}", config.value(key));
         }
-        let meta: SchedulerMetadata = self.read(&Key::Meta, Kind::Meta).unwrap_or_default();
+        let meta: SchedulerMetadata = self.read(&Key::Meta).unwrap_or_default();
         let _ = writeln!(out, "  ended tasks: {} of {}", meta.ended_tasks, config.ended_tasks_max());
     }
 
@@ -607,7 +607,7 @@ impl ScriptRunner {
     /// Shows the definitions of a task, newest first.
     fn show_revisions(&self, out: &mut String, id: &str) {
         let id = TaskId(id.parse().expect("task id"));
-        let task: Task = self.read(&Key::Task(id), Kind::Task).expect("task");
+        let task: Task = self.read(&Key::Task(id)).expect("task");
         let earlier = sched_core::revisions::read_revisions(&self.tables, id, &task).expect("readable");
         for task in std::iter::once(task).chain(earlier.into_iter().map(|(task, _)| task)) {
             let change = task.last_change();

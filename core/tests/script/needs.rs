@@ -83,8 +83,7 @@ impl ScriptRunner {
         }
         let mut calendars = |task: &TaskStatus| {
             let compile = |name: &String| {
-                let calendar: Calendar =
-                    self.read(&Key::Calendar(&task.namespace, name), Kind::Calendar).expect("calendar");
+                let calendar: Calendar = self.read(&Key::Calendar(&task.namespace, name)).expect("calendar");
                 (name.clone(), Arc::new(ClosedTimes::compile(&calendar.spec, &Utc).expect("valid")))
             };
             Ok(Calendars::new(task.bounds.calendars.iter().map(compile).collect(), 0))

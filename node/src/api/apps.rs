@@ -14,7 +14,6 @@ use crate::state;
 use crate::status::ApiError;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::session::Session;
 use sched_core::tables::{Key, StagedView, Table, View, decode_record};
@@ -140,7 +139,7 @@ fn find_stored_tasks(view: &impl View, call: &ApplyAppRequest) -> Result<Result<
     }
     let mut found = Vec::new();
     for (key, value) in entries {
-        let id = decode_record(Table::Names, &key, Kind::NameEntry, &value)?;
+        let id = decode_record(Table::Names, &key, &value)?;
         let spec = state::task(view, id)?.map(|task| task.spec);
         let own = spec.filter(|spec| spec.schedule.is_periodic() && spec.labels.get(APP_LABEL) == Some(&call.app));
         found.extend(own.and_then(|spec| Some((id, spec.name?))));

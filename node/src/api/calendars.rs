@@ -16,7 +16,6 @@ use crate::status::ApiError;
 use sched_core::access::{Access, NamespaceRules};
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
@@ -74,7 +73,7 @@ fn build_set_reply(
 ) -> Result<SetCalendarReply, ApiError> {
     let reply = to_wire::set_calendar_reply(reply).ok_or_else(key_reused_error)?;
     let key = Key::Calendar(namespace, name);
-    let stored: Option<Calendar> = read_record(&api.replica.view(), &key, Kind::Calendar).or_stop();
+    let stored: Option<Calendar> = read_record(&api.replica.view(), &key).or_stop();
     let stored = stored.map(|calendar| to_wire::calendar_summary(name, &calendar));
     Ok(SetCalendarReply {
         name: name.to_owned(),
@@ -121,7 +120,7 @@ fn visible_source(
 ) -> Option<v1::CalendarSource> {
     let source = calendar.source.as_deref()?;
     let key = Key::SourceStatus(namespace, name);
-    let status: Option<SourceStatus> = read_record(view, &key, Kind::SourceStatus).or_stop();
+    let status: Option<SourceStatus> = read_record(view, &key).or_stop();
     Some(redact::redact_source(access, namespace, to_wire::calendar_source(source, status.as_ref())))
 }
 
@@ -148,7 +147,7 @@ pub(super) async fn get(
     let access = caller.authorize(&view, Call::GetCalendar)?;
     access.check_call(Call::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
-    let found: Option<Calendar> = read_record(&view, &key, Kind::Calendar).or_stop();
+    let found: Option<Calendar> = read_record(&view, &key).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
     let (from, to) = keys::CalendarUse::with(&namespace).with(&name).all();
     let users = view.scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX).or_stop();
@@ -177,7 +176,7 @@ pub(super) async fn list(
     let most = usize::try_from(CALENDARS_MAX).unwrap_or(usize::MAX);
     let mut calendars = Vec::new();
     for (key, value) in view.scan(Table::Calendars, &from, &to, most).or_stop() {
-        let calendar: Calendar = decode_record(Table::Calendars, &key, Kind::Calendar, &value).or_stop();
+        let calendar: Calendar = decode_record(Table::Calendars, &key, &value).or_stop();
         let (_, name) = keys::Calendar::decode(&key).unwrap_or_default();
         calendars.push(v1::CalendarSummary {
             source: visible_source(&view, &access, (&namespace, name), &calendar.spec),

@@ -12,7 +12,6 @@ use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{Command, DueOccurrences, Reply, StoredReply};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
@@ -44,7 +43,7 @@ pub(super) async fn propose(api: &ApiContext, asked: &RequestContext, command: C
 /// Returns the stored reply to an earlier call with the same request key.
 pub(super) fn stored_reply(view: &impl View, asked: &RequestContext) -> Option<StoredReply> {
     let key = Key::request(asked.key.as_ref()?, asked.principal.request_key_owner_id());
-    read_record(view, &key, Kind::Reply).or_stop()
+    read_record(view, &key).or_stop()
 }
 
 /// Returns the reply to an earlier call with the same request key.

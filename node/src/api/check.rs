@@ -12,7 +12,6 @@ use crate::status;
 use sched_core::access::Access;
 use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::schedule::format_approx_duration;
 use sched_core::tables::{
@@ -310,7 +309,7 @@ fn check_calendars(
     }
     used.retain(|(namespace, _)| access.can_access_namespace(namespace));
     for (namespace, name) in used {
-        let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name), Kind::Calendar)?;
+        let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name))?;
         let Some(spec) = calendar.map(|calendar| calendar.spec) else {
             continue;
         };

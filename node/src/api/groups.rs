@@ -9,7 +9,6 @@ use crate::shared::StopOnFault;
 use sched_core::StorageFault;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::tables::{GroupCapacity, Table, View, decode_record, keys};
 use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
@@ -52,7 +51,7 @@ fn read_page(
                 break 'ranges;
             }
             page.count_read();
-            let capacity: GroupCapacity = decode_record(Table::Groups, &key, Kind::GroupCapacity, &value)?;
+            let capacity: GroupCapacity = decode_record(Table::Groups, &key, &value)?;
             let (namespace, name) = keys::Group::decode(&key).unwrap_or_default();
             if access.can_access_namespace(namespace) {
                 page.push(Group {

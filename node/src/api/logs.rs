@@ -11,7 +11,6 @@ use bytes::Bytes;
 use futures::Stream;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::ids::{RunId, SessionId};
 use sched_core::run::{Attempt, Run};
 use sched_core::tables::{Key, View, read_record};
@@ -348,7 +347,7 @@ fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
 /// Returns the session with the journal of an attempt. The worker's name would not do: another token can have it by now.
 fn find_session_with_output(view: &impl View, run: &Run, attempt: u32) -> Option<SessionId> {
     let journal = Key::Journal(find_attempt(run, attempt)?.journal);
-    let id = read_record(view, &journal, Kind::JournalEntry).or_stop()?;
+    let id = read_record(view, &journal).or_stop()?;
     let session = state::session(view, id).or_stop()?;
     session.namespaces.allows(&run.namespace).then_some(id)
 }

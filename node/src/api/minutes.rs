@@ -12,7 +12,6 @@ use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::ids::TaskId;
 use sched_core::minute::{LATENESS_BOUNDS_MS, MINUTE_MS, MinuteTotals, RETENTION_MS, start_of_minute};
 use sched_core::tables::{Key, Table, View, decode_record, keys};
@@ -92,8 +91,8 @@ fn read_past_minutes(view: &impl View, from: Timestamp, to: Timestamp) -> Result
     let (first, end) = Key::minutes_range(start_of_minute(from), to);
     let mut minutes = Vec::new();
     for (key, value) in view.scan(Table::Meta, &first, &end, PAST_MINUTES_MAX)? {
-        let begins = keys::Minute::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of a minute".into()))?;
-        minutes.push(minute_to_wire(begins, &decode_record(Table::Meta, &key, Kind::Minute, &value)?));
+        let begins = keys::Minute::parts(&key)?;
+        minutes.push(minute_to_wire(begins, &decode_record(Table::Meta, &key, &value)?));
     }
     let meta = state::read_counters_and_flags(view)?;
     if meta.minute_began >= start_of_minute(from) && meta.minute_began < to {
@@ -183,8 +182,8 @@ fn extrapolate_starts(starts: &mut BTreeMap<Timestamp, u64>, now: Timestamp, las
 /// Returns all tasks, or if there are too many, an even sample of them by id.
 fn sample_tasks(view: &impl View, all: u64) -> Result<Vec<(TaskId, TaskStatus)>, StorageFault> {
     let decode = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        let id = keys::Task::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a task".into()))?;
-        Ok((id, decode_record(Table::Status, key, Kind::TaskStatus, value)?))
+        let id = keys::Task::parts(key)?;
+        Ok((id, decode_record(Table::Status, key, value)?))
     };
     if all <= FULL_SCAN_TASKS_MAX {
         let pairs =

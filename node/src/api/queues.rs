@@ -12,7 +12,6 @@ use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::status::ApiError;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::queue::{QueueCounts, is_application_queue};
 use sched_core::session::Session;
@@ -56,7 +55,7 @@ fn read_page(
             let idle = workers.iter().flat_map(served_queues).filter(|key| range.contains(key));
             found.extend(idle.map(|key| (key, QueueCounts::default())));
             for (key, value) in view.scan(Table::Groups, &range.start, &range.end, limit + 1)? {
-                let counts = decode_record(Table::Groups, &key, Kind::QueueCounts, &value)?;
+                let counts = decode_record(Table::Groups, &key, &value)?;
                 found.insert(key, counts);
             }
         }

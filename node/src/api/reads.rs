@@ -12,7 +12,6 @@ use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::explain::{self, NextOccurrenceFacts};
 use sched_core::fleet::find_worker_absence;
 use sched_core::ids::{RunId, TaskId, TaskRef};
@@ -129,7 +128,7 @@ pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskReq
     let lines = usize::try_from(LEDGER_LINES_MAX).unwrap_or(usize::MAX);
     let mut ledger = Vec::new();
     for (key, value) in view.scan_back(Table::Ledger, &from, &to, lines).or_stop() {
-        let line: LedgerLine = decode_record(Table::Ledger, &key, Kind::LedgerLine, &value).or_stop();
+        let line: LedgerLine = decode_record(Table::Ledger, &key, &value).or_stop();
         ledger.push(to_wire::ledger_line(&line));
     }
     let ahead = load_next_occurrence(api, id).await?;

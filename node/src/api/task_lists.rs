@@ -13,7 +13,6 @@ use crate::zones::SystemZones;
 use data_encoding::BASE64URL_NOPAD;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{SpoolAction, SpoolOp};
 use sched_core::ids::TaskId;
 use sched_core::limits::NAME_BYTES_MAX;
@@ -150,7 +149,7 @@ impl Index {
         let task = match self {
             Index::Tasks => keys::Task::decode(key).ok_or_else(damaged)?,
             Index::Labels | Index::Ended | Index::List => decode_trailing_task_id(key).ok_or_else(damaged)?,
-            Index::Names => decode_record(Table::Names, key, Kind::NameEntry, value)?,
+            Index::Names => decode_record(Table::Names, key, value)?,
             Index::Due => match decode_waiting_queue_key(key).ok_or_else(damaged)?.1 {
                 WaitingEntry::Task(task) => task,
                 WaitingEntry::Run(_) => return Ok(None),
@@ -159,7 +158,7 @@ impl Index {
                 let run = decode_run_id(key)?;
                 return Ok(Some(Entry { task: run.task, run: Some(run.number) }));
             }
-            Index::Spool => match decode_record::<SpoolOp>(Table::Spool, key, Kind::SpoolOp, value)?.action {
+            Index::Spool => match decode_record::<SpoolOp>(Table::Spool, key, value)?.action {
                 SpoolAction::Enqueue(task) => task,
                 _ => return Ok(None),
             },

@@ -13,7 +13,6 @@ use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::ids::TaskId;
 use sched_core::ledger::LedgerLine;
 use sched_core::tables::{Key, View, read_record};
@@ -205,7 +204,7 @@ impl Filter {
                 Err(_) => Some(Event::Gone(WatchGone { task: id.0, run: run.number })),
             },
             Change::Missed { line, .. } => {
-                let line: Option<LedgerLine> = read_record(view, &Key::Ledger(id, line), Kind::LedgerLine).or_stop();
+                let line: Option<LedgerLine> = read_record(view, &Key::Ledger(id, line)).or_stop();
                 Some(Event::Missed(WatchMissed {
                     task: id.0,
                     name: task.spec.name,

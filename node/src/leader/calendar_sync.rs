@@ -12,7 +12,6 @@ use crate::shares::{Holder, Shares};
 use crate::{calendar_fetch, state};
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
-use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::limits::SOURCE_PROBLEM_CHARS_MAX;
 use sched_core::tables::{Key, View, read_record};
@@ -78,7 +77,7 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     let Some((namespace, name, _)) = first else {
         return Ok(None);
     };
-    let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name), Kind::Calendar)?;
+    let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name))?;
     let source = calendar.as_ref().and_then(|calendar| calendar.spec.source.as_deref());
     let source = source.cloned();
     let (Some(calendar), Some(source)) = (calendar, source) else {

@@ -10,7 +10,6 @@ use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use sched_core::StorageFault;
 use sched_core::access::{EncryptedValue, Secret};
-use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_raft::{ProposeError, enroll};
@@ -141,9 +140,8 @@ fn reencrypt_page(
     let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_REENCRYPTION_BATCH)?;
     let mut items = Vec::new();
     for (key, value) in &pairs {
-        let secret: Secret = decode_record(Table::Access, key, Kind::Secret, value)?;
-        let (namespace, name) =
-            keys::Secret::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
+        let secret: Secret = decode_record(Table::Access, key, value)?;
+        let (namespace, name) = keys::Secret::parts(key)?;
         let version = secret.version;
         let place = SecretId { namespace, name, version };
         if secret.value.epoch != newest

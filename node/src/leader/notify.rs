@@ -24,7 +24,6 @@ use crate::state;
 use lanes::{Batch, Lanes, Way};
 use message::Message;
 use sched_core::channel::{ADDRESS_NAMESPACE, Channel, Format};
-use sched_core::codec::Kind;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
 use sched_core::notice::{Event, Notification, Stage};
@@ -149,9 +148,8 @@ fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Way
         let (from, to) = keys::Notice::starting_at(meta.notice_head.max(*next));
         *next = meta.notice_tail;
         for (key, value) in view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)? {
-            let notice: Notification = decode_record(Table::Notices, &key, Kind::Notice, &value)?;
-            let number =
-                keys::Notice::decode(&key).ok_or_else(|| StorageFault::Inconsistent("key of a notification".into()))?;
+            let notice: Notification = decode_record(Table::Notices, &key, &value)?;
+            let number = keys::Notice::parts(&key)?;
             let ended_task = notice.report.task.filter(|_| matches!(notice.event, Event::End { .. }));
             work.push((find_way(view, notice.to, notice.namespace, ended_task)?, Some(number)));
             *next = number + 1;
@@ -265,7 +263,7 @@ fn compose(shared: &SharedNodeState, way: &Way, numbers: &[u64]) -> Option<(Comp
         Some(name) => Channel::read(&view, name).or_stop()?.format,
         None => Format::Webhook,
     };
-    let read = |number: &u64| read_record(&view, &Key::Notice(*number), Kind::Notice).or_stop();
+    let read = |number: &u64| read_record(&view, &Key::Notice(*number)).or_stop();
     let mut notices: Vec<Notification> = numbers.iter().filter_map(read).collect();
     let newest = notices.last().map_or(now, |notice| notice.at);
     if format.tracks_incidents() && notices.iter().any(|notice| matches!(notice.event, Event::End { .. })) {

@@ -8,7 +8,6 @@ mod stalls;
 use super::{LeaderTerm, health_snapshot, propose_one};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::{health, state};
-use sched_core::codec::Kind;
 use sched_core::command::Command;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
@@ -152,7 +151,7 @@ impl Observer {
     fn find_due_reviews(&mut self, view: &impl View, now: Timestamp) -> Result<Vec<ProblemId>, StorageFault> {
         let mut due = Vec::new();
         for (key, value) in next_page(view, Table::Notices, keys::Problem::all(), &mut self.next_problem)? {
-            let problem: Problem = decode_record(Table::Notices, &key, Kind::Problem, &value)?;
+            let problem: Problem = decode_record(Table::Notices, &key, &value)?;
             due.extend(problem.needs_review(view, now)?.then_some(problem.id));
         }
         Ok(due)

@@ -10,7 +10,6 @@ use crate::shared::SharedNodeState;
 use crate::state;
 use bytes::Bytes;
 use sched_core::access::{NamespaceRules, Secret};
-use sched_core::codec::Kind as Record;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::run::{RunResult, Verdict};
@@ -214,7 +213,7 @@ pub(crate) fn find_secret(
     (namespace, name): (&str, &str),
     may_get: impl Fn(&Secret) -> bool,
 ) -> Result<Result<Secret, String>, StorageFault> {
-    let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name), Record::Secret)?;
+    let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name))?;
     Ok(match secret {
         Some(secret) if may_get(&secret) => Ok(secret),
         Some(secret) => Err(format!(

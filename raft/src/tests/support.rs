@@ -3,7 +3,6 @@
 use crate::role::Role;
 use crate::{Channel, CommandOrigin, FatalError, Identity, Network, Options, ProposeError, Replica, Tcp};
 use sched_core::access::Principal;
-use sched_core::codec::Kind;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{Key, SchedulerMetadata, View, read_record};
@@ -329,7 +328,7 @@ pub(super) async fn submit_until_done(cluster: &Cluster, key: RequestKey) -> Tas
 
 /// Returns the metadata record of a node's tables.
 pub(super) fn meta(replica: &Replica) -> SchedulerMetadata {
-    read_record(&replica.view(), &Key::Meta, Kind::Meta).unwrap().unwrap_or_default()
+    read_record(&replica.view(), &Key::Meta).unwrap().unwrap_or_default()
 }
 
 /// Whether a node's tables contain a task.

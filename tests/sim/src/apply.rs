@@ -47,7 +47,7 @@ fn current_token<V: View>(
     run: RunId,
     named: AttemptToken,
 ) -> Result<AttemptToken, StorageFault> {
-    let run: Option<Run> = read_record(staged, &Key::Run(run), Kind::Run)?;
+    let run: Option<Run> = read_record(staged, &Key::Run(run))?;
     Ok(run.and_then(|run| run.state.current_attempt_and_session()).map_or(named, |(token, _)| token))
 }
 
@@ -63,7 +63,7 @@ fn has_drain_command(entry: &Entry) -> bool {
 }
 
 fn reverse_spool<V: View>(staged: &mut StagedView<V>) -> Result<(), StorageFault> {
-    let meta: SchedulerMetadata = read_record(staged, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let meta: SchedulerMetadata = read_record(staged, &Key::Meta)?.unwrap_or_default();
     let last = meta.spool_tail.min(meta.spool_head + REVERSED_OPERATIONS_MAX);
     let mut values = Vec::new();
     for seq in meta.spool_head..last {
@@ -85,7 +85,7 @@ fn next_runs_before_fire<V: View>(
             continue;
         };
         for fire in items {
-            let status: Option<TaskStatus> = read_record(staged, &Key::Status(fire.task), Kind::TaskStatus)?;
+            let status: Option<TaskStatus> = read_record(staged, &Key::Status(fire.task))?;
             found.extend(status.map(|status| (fire.task, status.next)));
         }
     }
@@ -94,7 +94,7 @@ fn next_runs_before_fire<V: View>(
 
 /// Resets a task's next run time, in its record and in the waiting queue.
 fn reset_next_run<V: View>(staged: &mut StagedView<V>, task: TaskId, next: NextRun) -> Result<(), StorageFault> {
-    let status: Option<TaskStatus> = read_record(staged, &Key::Status(task), Kind::TaskStatus)?;
+    let status: Option<TaskStatus> = read_record(staged, &Key::Status(task))?;
     let Some(mut status) = status else { return Ok(()) };
     let (NextRun::At(old), NextRun::At(new)) = (next, status.next) else {
         return Ok(());

@@ -2,7 +2,6 @@
 
 use crate::access::ClusterKeyRecord;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::limits;
@@ -14,7 +13,7 @@ pub(super) fn add<V: View>(
     alone: bool,
     revoke_tokens: bool,
 ) -> Result<Reply, HandlerError> {
-    let old: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
+    let old: ClusterKeyRecord = ctx.get(&Key::Trust)?.unwrap_or_default();
     let mut trust = old.clone();
     if trust.invalid.contains(&fingerprint) {
         return Err(Rejection::wrong_state("this cluster key", "invalidated", "use the newest one").into());
@@ -41,7 +40,7 @@ pub(super) fn add<V: View>(
         .into());
     }
     if trust != old {
-        ctx.put(&Key::Trust, Kind::Trust, &trust);
+        ctx.put(&Key::Trust, &trust);
         if revoke_tokens {
             super::revoke_token::revoke_all_others(ctx)?;
         }

@@ -4,14 +4,13 @@ use super::secret;
 use crate::access::{AllowList, EncryptedValue, Namespace};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::limits::{CHANNELS_MAX, NAMESPACES_MAX};
 use crate::problem::{ProblemId, ProblemKind};
 use crate::report::Incident;
-use crate::tables::{Key, Table, View, decode_record, keys};
+use crate::tables::{Key, View, keys};
 use crate::task::{NotifyRule, NotifyTarget, Policy};
 use crate::text::closest_match;
 
@@ -29,7 +28,7 @@ pub(super) fn set<V: View>(
         );
     }
     let channel = Channel { name: name.to_owned(), format, destination: destination.to_owned(), changed_at: ctx.now() };
-    ctx.put(&Key::Channel(name), Kind::Channel, &channel);
+    ctx.put(&Key::Channel(name), &channel);
     ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
     secret::store(ctx, (ADDRESS_NAMESPACE, name), version, address, &AllowList::ANY)
 }
@@ -44,9 +43,7 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
     if Config::read(&*ctx.staged)?.default_channels().iter().any(|used| used == name) {
         return Err(Rejection::wrong_state(what, "a default of the cluster", "change the setting notify first").into());
     }
-    let (from, to) = keys::Namespace::all();
-    for (key, value) in ctx.staged.scan(Table::Access, &from, &to, NAMESPACES_MAX as usize)? {
-        let namespace: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value)?;
+    for (key, namespace) in keys::Namespace::prefix().records::<Namespace>(&*ctx.staged, NAMESPACES_MAX as usize)? {
         if namespace.rules.notify.iter().any(|used| used == name) {
             let state = format!("a default of namespace {:?}", keys::Namespace::decode(&key).unwrap_or_default());
             return Err(Rejection::wrong_state(what, state, "change its rule notify first").into());

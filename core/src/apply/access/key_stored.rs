@@ -2,7 +2,6 @@
 
 use crate::access::ClusterKeyRecord;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::ids::NodeId;
 use crate::limits;
@@ -14,10 +13,10 @@ pub(super) fn record_key_stored<V: View>(
     node: NodeId,
     epoch: u32,
 ) -> Result<Reply, HandlerError> {
-    let mut trust: ClusterKeyRecord = ctx.get(&Key::Trust, Kind::Trust)?.unwrap_or_default();
+    let mut trust: ClusterKeyRecord = ctx.get(&Key::Trust)?.unwrap_or_default();
     let is_newest = epoch == trust.epoch() && !trust.keys.is_empty();
     if is_newest && trust.stored_by.len() < limits::KEY_HOLDERS_MAX && trust.stored_by.insert(node) {
-        ctx.put(&Key::Trust, Kind::Trust, &trust);
+        ctx.put(&Key::Trust, &trust);
     }
     Ok(Reply::Done)
 }

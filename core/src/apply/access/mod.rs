@@ -16,11 +16,10 @@ mod tokens_used;
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{AccessToken, Principal, TokenExchangeTerms, unauthenticated_error};
-use crate::codec::Kind;
 use crate::command::{AccessChange, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
-use crate::tables::{Key, Table, View, decode_trailing_number, keys};
+use crate::tables::{Key, Table, View, keys};
 
 pub(super) fn apply_change<V: View>(
     ctx: &mut ApplyContext<'_, V>,
@@ -80,7 +79,7 @@ pub(super) fn apply_change<V: View>(
 
 impl<V: View> ApplyContext<'_, V> {
     fn access_token(&self, id: u64) -> Result<Option<AccessToken>, StorageFault> {
-        self.get(&Key::AccessToken(id), Kind::AccessToken)
+        self.get(&Key::AccessToken(id))
     }
 
     /// Stores a new token and returns its id.
@@ -101,7 +100,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     fn store_token(&mut self, id: u64, token: &AccessToken) {
         self.meta.access_tokens += 1;
-        self.put(&Key::AccessToken(id), Kind::AccessToken, token);
+        self.put(&Key::AccessToken(id), token);
         if let Some(at) = token.expires_at {
             self.put_key(&Key::TokenExpiry(at, id));
         }
@@ -139,7 +138,7 @@ impl<V: View> ApplyContext<'_, V> {
         let exchange = TokenExchangeTerms { uses_left, ..exchange };
         // The record stays until the token expires, so that a repeated call gets its answer.
         let used = AccessToken { exchange: Some(exchange), ..token };
-        self.put(&Key::AccessToken(id), Kind::AccessToken, &used);
+        self.put(&Key::AccessToken(id), &used);
         Ok((used, exchange))
     }
 
@@ -149,8 +148,7 @@ impl<V: View> ApplyContext<'_, V> {
         let (from, to) = keys::TokenExpiry::until(until);
         let expired = self.staged.scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;
         for (key, _) in &expired {
-            let id = decode_trailing_number(key)
-                .ok_or_else(|| StorageFault::Inconsistent("invalid key of an expiry".into()))?;
+            let (_, id) = keys::TokenExpiry::parts(key)?;
             let Some(token) = self.access_token(id)? else {
                 return Err(StorageFault::Inconsistent(format!("expired token {id} has no record")));
             };

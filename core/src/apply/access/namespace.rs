@@ -2,7 +2,6 @@
 
 use crate::access::{Namespace, NamespaceRules};
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::tables::{Key, View};
@@ -20,7 +19,7 @@ pub(super) fn set<V: View>(
     for channel in &rules.notify {
         ctx.require_channel("notify", channel)?;
     }
-    let old: Option<Namespace> = ctx.get(&Key::Namespace(name), Kind::Namespace)?;
+    let old: Option<Namespace> = ctx.get(&Key::Namespace(name))?;
     let actual = old.as_ref().map_or(0, |old| old.generation);
     if let Some(expected) = generation.filter(|expected| *expected != actual) {
         return Err(Rejection::Changed { what: format!("namespace {name:?}"), expected, actual }.into());
@@ -35,13 +34,13 @@ pub(super) fn set<V: View>(
         ctx.meta.namespaces += 1;
     }
     let record = Namespace { rules: rules.clone(), generation: ctx.index() };
-    ctx.put(&Key::Namespace(name), Kind::Namespace, &record);
+    ctx.put(&Key::Namespace(name), &record);
     Ok(Reply::Done)
 }
 
 pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<Reply, HandlerError> {
     let key = Key::Namespace(name);
-    if ctx.get::<Namespace>(&key, Kind::Namespace)?.is_none() {
+    if ctx.get::<Namespace>(&key)?.is_none() {
         return Err(Rejection::not_found(format!("the record of namespace {name:?}")).into());
     }
     ctx.delete(&key);
@@ -51,7 +50,7 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
 
 impl<V: View> ApplyContext<'_, V> {
     fn quota_task_count(&self, namespace: &str) -> Result<u64, StorageFault> {
-        Ok(self.get(&Key::TaskCount(namespace), Kind::TaskCount)?.unwrap_or(0))
+        Ok(self.get(&Key::TaskCount(namespace))?.unwrap_or(0))
     }
 
     /// Rejects a new task if its namespace has the maximum number of tasks.
@@ -89,7 +88,7 @@ impl<V: View> ApplyContext<'_, V> {
         if count == 0 {
             self.delete(&key);
         } else {
-            self.put(&key, Kind::TaskCount, &count);
+            self.put(&key, &count);
         }
         Ok(())
     }

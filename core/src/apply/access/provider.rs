@@ -6,7 +6,6 @@ use crate::access::{
     denied_error,
 };
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::tables::{Key, Table, View, decode_trailing_number, keys};
@@ -20,10 +19,10 @@ pub(super) fn set<V: View>(
 ) -> Result<Reply, HandlerError> {
     new.check(name)?;
     secret.map_or(Ok(()), check_size)?;
-    let old: Provider = ctx.get(&Key::Provider(name), Kind::Provider)?.unwrap_or_default();
+    let old: Provider = ctx.get(&Key::Provider(name))?.unwrap_or_default();
     require_generation(name, &old, new.generation.wrapping_sub(1))?;
-    let ((from, to), most) = (keys::Provider::all(), limits::PROVIDERS_MAX);
-    if old.generation == 0 && ctx.staged.scan(Table::Access, &from, &to, most)?.len() >= most {
+    let most = limits::PROVIDERS_MAX;
+    if old.generation == 0 && keys::Provider::prefix().scan(&*ctx.staged, most)?.len() >= most {
         return Err(Rejection::invalid("name", format!("there are {most} providers, which is the maximum")).into());
     }
     let is_same_client = old.is_same_client(new);
@@ -38,10 +37,10 @@ pub(super) fn set<V: View>(
             changed_at: ctx.now(),
             by: ctx.by.clone(),
         };
-        ctx.put(&Key::Secret(Provider::SECRET_NAMESPACE, name), Kind::Secret, &secret);
+        ctx.put(&Key::Secret(Provider::SECRET_NAMESPACE, name), &secret);
         ctx.meta.secrets += 1;
     }
-    ctx.put(&Key::Provider(name), Kind::Provider, new);
+    ctx.put(&Key::Provider(name), new);
     if !is_same_client || (old.trust_email && !new.trust_email) {
         revoke_tokens(ctx, name, |_| true)?;
         return Ok(Reply::Done);
@@ -131,7 +130,7 @@ fn token_ids<V: View>(
 
 fn find<V: View>(ctx: &ApplyContext<'_, V>, name: &str) -> Result<Provider, HandlerError> {
     validate::validate_name("name", name)?;
-    let found = ctx.get(&Key::Provider(name), Kind::Provider)?;
+    let found = ctx.get(&Key::Provider(name))?;
     found.ok_or_else(|| Rejection::not_found(format!("provider {name:?}")).into())
 }
 
@@ -144,7 +143,7 @@ fn require_generation(name: &str, provider: &Provider, expected: u64) -> Result<
 
 fn delete_secret<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<(), StorageFault> {
     let key = Key::Secret(Provider::SECRET_NAMESPACE, name);
-    if ctx.get::<Secret>(&key, Kind::Secret)?.is_some() {
+    if ctx.get::<Secret>(&key)?.is_some() {
         ctx.delete(&key);
         ctx.meta.secrets -= 1;
     }

@@ -3,7 +3,6 @@
 use super::secret::{check_size, secret_not_found, version_conflict};
 use crate::access::{EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::tables::{Key, View};
 
@@ -15,13 +14,13 @@ pub(super) fn reencrypt_secret<V: View>(
 ) -> Result<Reply, HandlerError> {
     check_size(value)?;
     let key = Key::Secret(namespace, name);
-    let Some(old) = ctx.get::<Secret>(&key, Kind::Secret)? else {
+    let Some(old) = ctx.get::<Secret>(&key)? else {
         return Err(secret_not_found(namespace, name));
     };
     if old.version != version {
         return Err(version_conflict(name, version, old.version));
     }
     let value = value.clone();
-    ctx.put(&key, Kind::Secret, &Secret { value, ..old });
+    ctx.put(&key, &Secret { value, ..old });
     Ok(Reply::Done)
 }

@@ -2,10 +2,9 @@
 
 use crate::access::{AllowList, EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::error::Rejection;
-use crate::tables::{Key, Table, View, keys};
+use crate::tables::{Key, View, keys};
 use crate::{limits, validate};
 
 pub(super) fn set<V: View>(
@@ -31,16 +30,15 @@ pub(super) fn store<V: View>(
 ) -> Result<Reply, HandlerError> {
     check_size(value)?;
     let key = Key::Secret(namespace, name);
-    let old: Option<Secret> = ctx.get(&key, Kind::Secret)?;
+    let old: Option<Secret> = ctx.get(&key)?;
     let next = old.as_ref().map_or(0, |old| old.version) + 1;
     // The version is part of the encryption key.
     if version != next {
         return Err(version_conflict(name, version, next));
     }
     if old.is_none() {
-        let (from, to) = keys::Secret::with(namespace).all();
         let most = limits::SECRETS_MAX;
-        let in_namespace = ctx.staged.scan(Table::Access, &from, &to, most)?.len();
+        let in_namespace = keys::Secret::with(namespace).scan(&*ctx.staged, most)?.len();
         if in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX {
             let problem = "there are too many secrets; delete those that are no longer needed".to_owned();
             return Err(Rejection::invalid("name", problem).into());
@@ -49,7 +47,7 @@ pub(super) fn store<V: View>(
     }
     let secret =
         Secret { version, value: value.clone(), hosts: hosts.clone(), changed_at: ctx.now(), by: ctx.by.clone() };
-    ctx.put(&key, Kind::Secret, &secret);
+    ctx.put(&key, &secret);
     Ok(Reply::Done)
 }
 
@@ -69,7 +67,7 @@ pub(super) fn remove<V: View>(
     name: &str,
 ) -> Result<Reply, HandlerError> {
     let key = Key::Secret(namespace, name);
-    if ctx.get::<Secret>(&key, Kind::Secret)?.is_none() {
+    if ctx.get::<Secret>(&key)?.is_none() {
         return Err(secret_not_found(namespace, name));
     }
     ctx.delete(&key);

@@ -2,7 +2,6 @@
 
 use crate::access::AccessToken;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::codec::Kind;
 use crate::command::Reply;
 use crate::limits;
 use crate::tables::{Key, View};
@@ -16,7 +15,7 @@ pub(super) fn record_token_use<V: View>(ctx: &mut ApplyContext<'_, V>, ids: &[u6
     for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if let Some(token) = ctx.access_token(*id)?.filter(|token| token.last_used != today) {
             let used = AccessToken { last_used: today, ..token };
-            ctx.put(&Key::AccessToken(*id), Kind::AccessToken, &used);
+            ctx.put(&Key::AccessToken(*id), &used);
         }
     }
     Ok(Reply::Done)

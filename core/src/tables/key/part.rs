@@ -4,6 +4,7 @@
 //! all keys with the same first parts are neighbours.
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
+use crate::tables::Table;
 use crate::tables::audit::AuditLogPart;
 use crate::task::RunOutcome;
 use crate::time::Timestamp;
@@ -208,27 +209,31 @@ impl KeyPart<'_> for WaitingEntry {
 
 /// The first parts of a key. `Rest` lists the types of the missing parts as nested pairs, so the compiler checks each part that is added.
 #[derive(Debug)]
-pub struct KeyPrefix<Rest>(Vec<u8>, PhantomData<Rest>);
+pub struct KeyPrefix<Rest> {
+    pub(crate) table: Table,
+    pub(crate) bytes: Vec<u8>,
+    rest: PhantomData<Rest>,
+}
 
 impl<Rest> KeyPrefix<Rest> {
-    pub(super) fn new(tag: &[u8]) -> Self {
+    pub(super) fn new(table: Table, tag: &[u8]) -> Self {
         let mut bytes = Vec::with_capacity(KEY_CAPACITY);
         bytes.extend_from_slice(tag);
-        Self(bytes, PhantomData)
+        Self { table, bytes, rest: PhantomData }
     }
 
     /// Returns the range of all keys with this prefix.
     pub fn all(self) -> KeyRange {
-        let end = end_of_prefix(self.0.clone());
-        (self.0, end)
+        let end = end_of_prefix(self.bytes.clone());
+        (self.bytes, end)
     }
 }
 
 impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
     /// Adds the next part.
     pub fn with(mut self, part: Next) -> KeyPrefix<Rest> {
-        part.write(&mut self.0);
-        KeyPrefix(self.0, PhantomData)
+        part.write(&mut self.bytes);
+        KeyPrefix { table: self.table, bytes: self.bytes, rest: PhantomData }
     }
 
     /// Returns the range of the keys with this next part, or with any if it is `None`.
@@ -241,13 +246,13 @@ impl<'a, Next: KeyPart<'a>, Rest> KeyPrefix<(Next, Rest)> {
 
     /// Returns the range of the keys whose next part is `first` or sorts after it.
     pub fn starting_at(self, first: Next) -> KeyRange {
-        let end = end_of_prefix(self.0.clone());
-        (self.with(first).0, end)
+        let end = end_of_prefix(self.bytes.clone());
+        (self.with(first).bytes, end)
     }
 
     /// Returns the range of the keys whose next part is `last` or sorts before it.
     pub fn until(self, last: Next) -> KeyRange {
-        (self.0.clone(), end_of_prefix(self.with(last).0))
+        (self.bytes.clone(), end_of_prefix(self.with(last).bytes))
     }
 }
 

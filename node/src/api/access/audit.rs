@@ -9,7 +9,6 @@ use crate::status::ApiError;
 use crate::{state, status};
 use sched_core::access::{AuditLine, first_line_since};
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::tables::{AuditLogPart, AuditLogPosition, Table, View, decode_record, keys};
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::access::audit_line_to_wire;
@@ -115,7 +114,7 @@ impl Query {
         let (from, to) = keys::Audit::with(log).starting_at(first);
         let pairs = view.scan(Table::Audit, &from, &to, self.limit)?;
         let decode = |(number, (key, value)): (u64, &(Vec<u8>, Vec<u8>))| {
-            let line: AuditLine = decode_record(Table::Audit, key, Kind::AuditLine, value)?;
+            let line: AuditLine = decode_record(Table::Audit, key, value)?;
             Ok::<NumberedLine, StorageFault>((log, number, line))
         };
         (first..).zip(&pairs).map(decode).collect()

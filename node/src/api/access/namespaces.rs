@@ -9,7 +9,6 @@ use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use sched_core::access::Namespace;
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
 use sched_core::limits::NAMESPACES_MAX;
 use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
@@ -32,7 +31,7 @@ pub(super) async fn set(
     };
     propose(api, &asked, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
-    let namespace: Option<Namespace> = read_record(&api.replica.view(), &key, Kind::Namespace).or_stop();
+    let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
     // It may have been deleted meanwhile.
     Ok(v1::Namespace {
         name: call.name,
@@ -64,7 +63,7 @@ pub(super) async fn list(
     let most = usize::try_from(NAMESPACES_MAX).unwrap_or(usize::MAX);
     let mut namespaces = Vec::new();
     for (key, value) in view.scan(Table::Access, &from, &to, most).or_stop() {
-        let namespace: Namespace = decode_record(Table::Access, &key, Kind::Namespace, &value).or_stop();
+        let namespace: Namespace = decode_record(Table::Access, &key, &value).or_stop();
         namespaces.push(namespace_to_wire(keys::Namespace::decode(&key).unwrap_or_default(), &namespace));
     }
     Ok(ListNamespacesReply { namespaces })

@@ -12,7 +12,6 @@ use crate::{state, status};
 use bytes::Bytes;
 use sched_core::access::{Access, AllowList, EncryptedValue, Secret};
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
@@ -51,7 +50,7 @@ pub(super) async fn set(
     caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
     // A new value keeps the limit of the old one. If that changes meanwhile, so does the version, and this is read again.
     let old_hosts = || {
-        let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name), Kind::Secret).or_stop();
+        let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
         old.map_or(AllowList::ANY, |old: Secret| old.hosts)
     };
     let change = |version, value| AccessChange::SetSecret {
@@ -97,7 +96,7 @@ pub(in crate::api) async fn store(
 
 /// Returns the version of a secret; 0 if it does not exist.
 fn secret_version(view: &impl View, namespace: &str, name: &str) -> Result<u64, StorageFault> {
-    let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name), Kind::Secret)?;
+    let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name))?;
     Ok(secret.map_or(0, |secret| secret.version))
 }
 
@@ -169,8 +168,7 @@ fn list_visible_secrets(
     let range = keys::Secret::matching(namespace);
     let mut secrets = Vec::new();
     state::for_each_secret(view, range, |key, secret| {
-        let (namespace, name) =
-            keys::Secret::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a secret".into()))?;
+        let (namespace, name) = keys::Secret::parts(key)?;
         if sched_core::text::is_valid_name(namespace) && access.can_access_namespace(namespace) {
             secrets.push(secret_to_wire(namespace, name, &secret, is_locked(&secret)));
         }

@@ -9,12 +9,11 @@ use crate::auth::Caller;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
+use sched_core::Rejection;
 use sched_core::access::{AccessToken, Principal};
 use sched_core::call::Call;
-use sched_core::codec::Kind;
 use sched_core::command::{AccessChange, Command, Reply};
 use sched_core::tables::{Table, View, decode_record, keys};
-use sched_core::{Rejection, StorageFault};
 use sched_proto::convert::access::{new_token_from_wire, secret_hash_from_wire, token_to_wire};
 use sched_proto::v1::{
     CreateTokenReply, CreateTokenRequest, ListTokensReply, ListTokensRequest, LoginReply, LoginRequest, LogoutReply,
@@ -98,8 +97,8 @@ pub(super) async fn list(
     pairs.truncate(limit);
     let mut tokens = Vec::with_capacity(pairs.len());
     for (key, value) in &pairs {
-        let token: AccessToken = decode_record(Table::Access, key, Kind::AccessToken, value).or_stop();
-        let id = keys::AccessToken::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of a token".into()));
+        let token: AccessToken = decode_record(Table::Access, key, value).or_stop();
+        let id = keys::AccessToken::parts(key);
         tokens.push(token_to_wire(id.or_stop(), &token));
     }
     Ok(ListTokensReply { tokens, more })

@@ -111,7 +111,7 @@ fn to_ready_position((class, priority): PartitionId, (due, run): SortKey) -> Rea
 }
 
 fn decode_ready_key(key: &[u8]) -> Result<ReadyPosition, StorageFault> {
-    keys::Ready::decode(key).ok_or_else(|| StorageFault::Inconsistent("key of the ready list".into()))
+    keys::Ready::parts(key)
 }
 
 fn may_be_prefetched(view: &impl View, id: RunId) -> Result<bool, StorageFault> {

@@ -3,7 +3,6 @@
 use crate::actor::{QUEUE, SimWorker};
 use crate::recorder::Recorder;
 use crate::run::block_on_seeded_runtime;
-use sched_core::codec::Kind;
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
 use sched_core::tables::{Key, SchedulerMetadata, read_record};
 use sched_proto::v1::scheduler_client::SchedulerClient;
@@ -31,7 +30,7 @@ impl Cluster {
             let leader = self.hosts.iter().find(|host| host.is_leader());
             let view = leader.and_then(|host| host.replica()).map(|replica| replica.view());
             let meta: Option<SchedulerMetadata> =
-                view.and_then(|view| read_record(&view, &Key::Meta, Kind::Meta).expect("readable"));
+                view.and_then(|view| read_record(&view, &Key::Meta).expect("readable"));
             if let (Some(leader), true) = (leader, meta.as_ref().is_some_and(&holds)) {
                 return leader;
             }

@@ -2,7 +2,6 @@
 
 use parking_lot::Mutex;
 use sched_core::StorageFault;
-use sched_core::codec::Kind;
 use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::reason::RunReason;
 use sched_core::run::{Run, RunState};
@@ -87,7 +86,7 @@ impl JobHistory {
     pub(crate) fn check(&self, env: &Environment, view: &impl View) -> Result<u64, StorageFault> {
         let (inner, mut rated_ms, mut prefetched) = (self.0.lock(), Vec::new(), 0);
         for (task, asked_ms) in &inner.calls {
-            let Some(run) = read_record::<Run>(view, &Key::Run(RunId::new(*task, 1)), Kind::Run)? else {
+            let Some(run) = read_record::<Run>(view, &Key::Run(RunId::new(*task, 1)))? else {
                 env.record_finding(format!("the call {task} was acknowledged, and has no run"));
                 continue;
             };

@@ -3,7 +3,6 @@
 use crate::actor::SimWorker;
 use crate::client::{AcknowledgedTask, ClientHistory};
 use crate::recorder::Recorder;
-use sched_core::codec::Kind;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::ledger::{LedgerLine, LedgerLineContent, SpoolFailure};
 use sched_core::reason::NoRunReason;
@@ -64,7 +63,7 @@ pub(crate) fn find_pending_work(
 
 /// Finds a task that has been due for too long without a run, or a run without a worker.
 fn find_overdue_work(env: &Environment, view: &impl View) -> Result<Option<String>, StorageFault> {
-    let state: SchedulerMetadata = read_record(view, &Key::Meta, Kind::Meta)?.unwrap_or_default();
+    let state: SchedulerMetadata = read_record(view, &Key::Meta)?.unwrap_or_default();
     if state.shutdown.is_some() {
         return Ok(Some("the scheduler is shut down".into()));
     }
@@ -94,7 +93,7 @@ fn find_orphaned_run(
     env: &Environment,
 ) -> Result<Option<String>, StorageFault> {
     for (key, value) in view.scan(Table::Runs, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
-        let run: Run = decode_record(Table::Runs, &key, Kind::Run, &value)?;
+        let run: Run = decode_record(Table::Runs, &key, &value)?;
         match run.state {
             state if run.application_queue().is_some() && !state.is_terminal() => {
                 return Ok(Some(format!("the job {} is {state:?}", run.id)));
@@ -124,7 +123,7 @@ pub(crate) fn check_acknowledged_tasks(
 ) -> Result<(), StorageFault> {
     let mut marks: BTreeMap<String, Vec<TaskId>> = BTreeMap::new();
     for (key, value) in view.scan(Table::Tasks, &[], &KEY_UPPER_BOUND, RECORDS_MAX)? {
-        let task: Task = decode_record(Table::Tasks, &key, Kind::Task, &value)?;
+        let task: Task = decode_record(Table::Tasks, &key, &value)?;
         if let Some(id) = keys::Task::decode(&key) {
             marks.entry(task.spec.description).or_default().push(id);
         }
@@ -159,7 +158,7 @@ fn check_task(
     cleared: bool,
     recorder: &Recorder,
 ) -> Result<(), StorageFault> {
-    let Some(status) = read_record::<TaskStatus>(view, &Key::Status(id), Kind::TaskStatus)? else {
+    let Some(status) = read_record::<TaskStatus>(view, &Key::Status(id))? else {
         return Err(StorageFault::Inconsistent(format!("task {id} has no status")));
     };
     let mark = &told.mark;
@@ -170,12 +169,12 @@ fn check_task(
         env.record_finding(format!("{mark} ({id}) was dequeued and is {}", status.state.as_str()));
     }
     for triggered in &told.triggered {
-        if read_record::<Run>(view, &Key::Run(*triggered), Kind::Run)?.is_none() {
+        if read_record::<Run>(view, &Key::Run(*triggered))?.is_none() {
             env.record_finding(format!("{mark}: run {triggered} was acknowledged and is lost"));
         }
     }
     for (_, value) in read_ledger(view, id)? {
-        let line: LedgerLine = decode_record(Table::Ledger, &[], Kind::LedgerLine, &value)?;
+        let line: LedgerLine = decode_record(Table::Ledger, &[], &value)?;
         // A spooled trigger may fail because the previous run is still in progress.
         if let LedgerLineContent::DrainFailed(reason) = line.fact
             && !cleared
@@ -237,7 +236,7 @@ fn read_ledger(view: &impl View, id: TaskId) -> Result<Vec<Pair>, StorageFault> 
 fn read_runs(view: &impl View, id: TaskId) -> Result<Vec<Run>, StorageFault> {
     let (from, to) = Key::task_runs_range(id, 0);
     let pairs = view.scan(Table::Runs, &from, &to, RECORDS_MAX)?;
-    pairs.iter().map(|(key, value)| decode_record(Table::Runs, key, Kind::Run, value)).collect()
+    pairs.iter().map(|(key, value)| decode_record(Table::Runs, key, value)).collect()
 }
 
 /// Checks that every occurrence of a recurring task has exactly one run.
