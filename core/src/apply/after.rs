@@ -13,10 +13,10 @@ use crate::needs::needing_tasks;
 use crate::reason::NoRunReason;
 use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::tables::{Key, View, keys};
+use crate::tables::{Key, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Finds the parents of a new task. The caller writes `status`.
     pub(super) fn find_parents(
         &self,
@@ -149,14 +149,14 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Returns the tasks that are listed under a parent.
     fn dependents(&self, parent: TaskId) -> Result<Vec<TaskId>, StorageFault> {
-        keys::Dependent::with(parent).ids(&*self.staged, limits::DEPENDENTS_MAX as usize)
+        keys::Dependent::with(parent).ids(&self.staged, limits::DEPENDENTS_MAX as usize)
     }
 
     /// Returns the names of the tasks that depend on a task.
     pub(super) fn dependent_names(&self, parent: TaskId) -> Result<Vec<String>, HandlerError> {
         let (spec, mut ids) = (self.task(parent)?.spec, self.dependents(parent)?);
         if let Some(name) = &spec.name {
-            ids.extend(needing_tasks(&*self.staged, &spec.namespace, name)?);
+            ids.extend(needing_tasks(&self.staged, &spec.namespace, name)?);
         }
         ids.into_iter().map(|id| Ok(self.name_or_id(id)?)).collect()
     }

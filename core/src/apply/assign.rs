@@ -12,14 +12,14 @@ use crate::reason::RunReason;
 use crate::run::RunState;
 use crate::run::WaitReason::Blocked;
 use crate::session::{JournalPosition, Session};
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::DeliveryGuarantee;
 use crate::{hash, lease, limits};
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
 
 /// Assigns runs to sessions. The state may have changed since the plan, so each item is checked again; a rejected item changes nothing.
-pub(super) fn assign<V: View>(ctx: &mut ApplyContext<'_, V>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
+pub(super) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
     let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
     let mut tokens = Vec::with_capacity(items.len());
@@ -49,8 +49,8 @@ pub(super) fn assign<V: View>(ctx: &mut ApplyContext<'_, V>, items: &[AssignItem
 }
 
 /// Assigns the run of the task that the command before has created. A repeated or rejected `Submit` creates none.
-pub(super) fn assign_run_of_submitted_task<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn assign_run_of_submitted_task(
+    ctx: &mut ApplyContext<'_>,
     session: SessionId,
 ) -> Result<Reply, HandlerError> {
     let Some(task) = ctx.submitted else {
@@ -61,7 +61,7 @@ pub(super) fn assign_run_of_submitted_task<V: View>(
 }
 
 /// Whether a worker may get new runs: it is not drained, and its token is valid.
-fn may_get_runs<V: View>(ctx: &mut ApplyContext<'_, V>, session: &Session) -> Result<bool, StorageFault> {
+fn may_get_runs(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<bool, StorageFault> {
     if super::worker::is_drained(ctx, &session.worker)? {
         return Ok(false);
     }
@@ -72,8 +72,8 @@ fn may_get_runs<V: View>(ctx: &mut ApplyContext<'_, V>, session: &Session) -> Re
     }
 }
 
-fn assign_one<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn assign_one(
+    ctx: &mut ApplyContext<'_>,
     item: AssignItem,
     session: &Session,
 ) -> Result<Option<AttemptToken>, HandlerError> {
@@ -136,8 +136,8 @@ fn assign_one<V: View>(
 ///
 /// The worker records the start in its journal before it asks, and sends the journal's position. If the journal is shorter later on, it has
 /// lost this record.
-pub(super) fn grant<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn grant(
+    ctx: &mut ApplyContext<'_>,
     id: RunId,
     token: AttemptToken,
     holder: SessionId,

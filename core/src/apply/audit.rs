@@ -7,7 +7,7 @@ use crate::call::Call;
 use crate::command::{Command, CommandWithOrigin, Reply};
 use crate::error::StorageFault;
 use crate::limits;
-use crate::tables::{AuditLogPart, AuditLogPosition, Key, View};
+use crate::tables::{AuditLogPart, AuditLogPosition, Key};
 use crate::time::Timestamp;
 use core::net::IpAddr;
 use std::collections::BTreeMap;
@@ -65,7 +65,7 @@ impl PendingAuditLines {
 }
 
 /// Notes an accepted command. Of the leader's own, only changes of access records count.
-pub(super) fn record_command<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin, reply: &Reply) {
+pub(super) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin, reply: &Reply) {
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;
     }
@@ -117,7 +117,7 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
     })
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Writes the lines of the entry, and deletes the oldest ones beyond the limit.
     pub(super) fn write_audit(&mut self) {
         for (shared, line) in std::mem::take(&mut self.lines).0 {

@@ -10,11 +10,10 @@ use crate::command::{AccessChange, Command, CommandWithOrigin};
 use crate::error::Rejection;
 use crate::problem::Problem;
 use crate::session::NODE_QUEUE;
-use crate::tables::View;
 use std::rc::Rc;
 
 /// Rejects a command that its caller may not ask for, and makes the caller the current one.
-pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
+pub(super) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
     let mut access = ctx.load_access(item.principal)?;
     if !access.rights.more.is_empty() {
         access = Rc::new(Access::clone(&access).for_call(call_to_authorize(item)));
@@ -70,7 +69,7 @@ pub(super) fn authorize<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWi
 
 /// Answers a command for a task to which the caller has no access as if the task did not exist. The context cannot do this: the end of a
 /// run also changes the tasks that follow it.
-fn hide_other_tasks<V: View>(ctx: &ApplyContext<'_, V>, command: &Command) -> Result<(), HandlerError> {
+fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
     let (id, missing) = match (command, command.task()) {
         (Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. }, _) => {
             (run.task, Rejection::not_found(format!("run {run}")))
@@ -79,13 +78,13 @@ fn hide_other_tasks<V: View>(ctx: &ApplyContext<'_, V>, command: &Command) -> Re
         (_, None) => return Ok(()),
     };
     match ctx.find_status(id)? {
-        Some(status) if ctx.caller.can_access_task(&*ctx.staged, &status.namespace, id)? => Ok(()),
+        Some(status) if ctx.caller.can_access_task(&ctx.staged, &status.namespace, id)? => Ok(()),
         _ => Err(missing.into()),
     }
 }
 
 /// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler refuses what is missing or hidden.
-fn changes_node_queue_task<V: View>(ctx: &ApplyContext<'_, V>, command: &Command) -> Result<bool, HandlerError> {
+fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {
         // A run keeps its queue when its task gets another one.
@@ -93,7 +92,7 @@ fn changes_node_queue_task<V: View>(ctx: &ApplyContext<'_, V>, command: &Command
             ctx.run(*run).and_then(|run| Ok(run.queue.as_deref() == Some(NODE_QUEUE) || of_task(run.id.task)?))
         }
         Command::DismissProblem(id) => {
-            Problem::read(&*ctx.staged, id)?.and_then(|problem| problem.report.task).map_or(Ok(false), of_task)
+            Problem::read(&ctx.staged, id)?.and_then(|problem| problem.report.task).map_or(Ok(false), of_task)
         }
         command => command.task().map_or(Ok(false), |task| ctx.resolve_task_ref(task).and_then(of_task)),
     };
@@ -118,13 +117,13 @@ fn node_queue_error(problem: &str) -> Rejection {
     Rejection::Denied { problem: format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}") }
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Returns what a principal may do. It is read once per entry, and again after access records have changed.
     pub(super) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
         if let Some(known) = self.callers.get(&principal) {
             return Ok(known.clone());
         }
-        let access = Rc::new(Access::read_at(&*self.staged, principal, || Ok(self.now()))??);
+        let access = Rc::new(Access::read_at(&self.staged, principal, || Ok(self.now()))??);
         self.callers.insert(principal, access.clone());
         Ok(access)
     }

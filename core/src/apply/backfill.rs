@@ -8,13 +8,12 @@ use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
 use crate::outcomes::outcome_at;
 use crate::run::RunOrigin;
-use crate::tables::View;
 use crate::task::{OccurrenceOutcome, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
 
-pub(super) fn backfill<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn backfill(
+    ctx: &mut ApplyContext<'_>,
     item: &CommandWithOrigin,
     task: &TaskRef,
     generation: u64,
@@ -68,8 +67,8 @@ pub(super) fn backfill<V: View>(
 }
 
 /// Returns the occurrences that have not finished and have no unfinished run. A LOST run is unfinished: it may still run.
-fn open_occurrences<V: View>(
-    ctx: &ApplyContext<'_, V>,
+fn open_occurrences(
+    ctx: &ApplyContext<'_>,
     id: TaskId,
     status: &TaskStatus,
     times: &[Timestamp],
@@ -82,7 +81,7 @@ fn open_occurrences<V: View>(
         }
     }
     for at in times {
-        if outcome_at(&*ctx.staged, id, *at)? == Some(OccurrenceOutcome::Finished) {
+        if outcome_at(&ctx.staged, id, *at)? == Some(OccurrenceOutcome::Finished) {
             open.remove(at);
         }
     }

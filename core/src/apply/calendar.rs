@@ -6,10 +6,10 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::schedule::Bounds;
-use crate::tables::{Key, View, keys};
+use crate::tables::{Key, keys};
 
-pub(super) fn set<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn set(
+    ctx: &mut ApplyContext<'_>,
     (namespace, name): (&str, &str),
     spec: &CalendarSpec,
     generation: Option<u64>,
@@ -33,8 +33,8 @@ pub(super) fn set<V: View>(
     Ok(Reply::Calendar { generation: calendar.generation })
 }
 
-pub(super) fn delete<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn delete(
+    ctx: &mut ApplyContext<'_>,
     namespace: &str,
     name: &str,
     generation: Option<u64>,
@@ -54,8 +54,8 @@ pub(super) fn delete<V: View>(
 }
 
 /// Records an attempt to read the source of a calendar. The calendar stays as it is, and so does its generation.
-pub(super) fn record_source_fetch_attempt<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn record_source_fetch_attempt(
+    ctx: &mut ApplyContext<'_>,
     (namespace, name): (&str, &str),
     generation: u64,
     problem: Option<&str>,
@@ -74,7 +74,7 @@ pub(super) fn record_source_fetch_attempt<V: View>(
 }
 
 /// Numbers each change, so that `Fire` items planned before it are rejected.
-fn next_generation<V: View>(ctx: &mut ApplyContext<'_, V>) -> u64 {
+fn next_generation(ctx: &mut ApplyContext<'_>) -> u64 {
     ctx.meta.calendar_generation += 1;
     ctx.meta.calendar_generation
 }
@@ -89,9 +89,9 @@ fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Opt
     }
 }
 
-fn require_unused<V: View>(ctx: &ApplyContext<'_, V>, namespace: &str, name: &str) -> Result<(), HandlerError> {
+fn require_unused(ctx: &ApplyContext<'_>, namespace: &str, name: &str) -> Result<(), HandlerError> {
     let most = limits::CALENDAR_USERS_NAMED_MAX;
-    let users = keys::CalendarUse::with(namespace).with(name).ids(&*ctx.staged, most + 1)?;
+    let users = keys::CalendarUse::with(namespace).with(name).ids(&ctx.staged, most + 1)?;
     if users.is_empty() {
         return Ok(());
     }
@@ -106,11 +106,7 @@ fn require_unused<V: View>(ctx: &ApplyContext<'_, V>, namespace: &str, name: &st
 }
 
 /// Adjusts the number of calendars.
-fn update_calendar_count<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    namespace: &str,
-    change: i64,
-) -> Result<(), HandlerError> {
+fn update_calendar_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i64) -> Result<(), HandlerError> {
     let key = Key::CalendarCount(namespace);
     let before: u64 = ctx.get(&key)?.unwrap_or(0);
     if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
@@ -126,7 +122,7 @@ fn update_calendar_count<V: View>(
     Ok(())
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     fn calendar(&self, namespace: &str, name: &str) -> Result<Option<Calendar>, StorageFault> {
         self.get(&Key::Calendar(namespace, name))
     }

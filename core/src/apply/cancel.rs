@@ -4,9 +4,8 @@ use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
 use crate::reason::StopReason;
-use crate::tables::View;
 
-pub(super) fn cancel<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
+pub(super) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
     let run = ctx.run(id)?;
     if run.state.is_terminal() {
         return Err(wrong_run_state(&run, "it has already ended").into());
@@ -15,8 +14,8 @@ pub(super) fn cancel<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Resul
     Ok(Reply::Run { run: Some(id), task: id.task })
 }
 
-pub(super) fn cancel_all<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn cancel_all(
+    ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     only_backfills: bool,
 ) -> Result<Reply, HandlerError> {

@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 const CHILDREN_DELETED_SINGLY_MAX: u32 = 64;
 
 /// Creates the children of a ready parent. One that is retried keeps its workers, and revives the children that have not finished.
-pub(super) fn expand<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn expand(
+    ctx: &mut ApplyContext<'_>,
     id: RunId,
     generation: u64,
     workers: &BTreeSet<String>,
@@ -82,7 +82,7 @@ fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Ru
 }
 
 /// All methods that take `status` leave it to the caller to write it.
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     fn start_children(
         &mut self,
         status: &mut TaskStatus,
@@ -146,7 +146,7 @@ impl<V: View> ApplyContext<'_, V> {
                 obstacle.get_or_insert(id);
             }
         }
-        let absence = find_worker_absence(&*self.staged, &run)?.filter(|absence| absence.skips_child);
+        let absence = find_worker_absence(&self.staged, &run)?.filter(|absence| absence.skips_child);
         if let Some(reason) = absence.map(RunReason::WorkerAbsent).or(obstacle.map(RunReason::Overlap)) {
             return self.skip_child(status, old, run, reason);
         }
@@ -168,7 +168,7 @@ impl<V: View> ApplyContext<'_, V> {
         status: &TaskStatus,
         run: &Run,
     ) -> Result<Option<Timestamp>, StorageFault> {
-        let absence = find_worker_absence(&*self.staged, run)?;
+        let absence = find_worker_absence(&self.staged, run)?;
         Ok(absence.map(|absence| match absence.skips_child {
             true => self.now(),
             false => end_of_grace(status, self.now()),
@@ -178,7 +178,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Ends the wait of a child for its absent worker.
     pub(super) fn end_wait_for_worker(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
         let mut new = old.clone();
-        match find_worker_absence(&*self.staged, old)? {
+        match find_worker_absence(&self.staged, old)? {
             Some(absence) if absence.skips_child => {
                 self.skip_child(status, Some(old), new, RunReason::WorkerAbsent(absence))?
             }

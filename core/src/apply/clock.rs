@@ -4,14 +4,10 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::minute::start_of_minute;
-use crate::tables::{ClockReset, Key, Table, View};
+use crate::tables::{ClockReset, Key, Table};
 use crate::time::Timestamp;
 
-pub(super) fn reset<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    principal: &str,
-    to: Timestamp,
-) -> Result<Reply, HandlerError> {
+pub(super) fn reset(ctx: &mut ApplyContext<'_>, principal: &str, to: Timestamp) -> Result<Reply, HandlerError> {
     let from = ctx.now();
     if to >= from {
         return Err(Rejection::wrong_state(

@@ -13,7 +13,6 @@ use crate::reason::{Cause, RequeueReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed, Ready};
 use crate::run::{Attempt, AttemptEnd, Run, RunResult, RunState, Verdict, truncate_reason};
 use crate::session::{JournalPosition, Session};
-use crate::tables::View;
 use crate::task::{TaskState, TaskStatus};
 
 /// A worker's report about an attempt.
@@ -24,8 +23,8 @@ pub(super) struct AttemptReport {
     pub(super) position: Option<JournalPosition>,
 }
 
-pub(super) fn complete<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn complete(
+    ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
     result: &RunResult,
 ) -> Result<Reply, HandlerError> {
@@ -110,8 +109,8 @@ fn check_assigned_to(run: &Run, token: AttemptToken, session: &Session) -> Resul
 }
 
 /// Records a report with an outdated token once; repeated reports are only acknowledged. The caller writes `status`.
-fn record_stale_report<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn record_stale_report(
+    ctx: &mut ApplyContext<'_>,
     status: &mut TaskStatus,
     old: &Run,
     token: AttemptToken,
@@ -150,8 +149,8 @@ pub(super) fn is_result_recorded(run: &Run, token: AttemptToken) -> bool {
 
 /// Requeues a run that its worker did not and will not start. This uses up no try. With `reconcile` it also applies to lost runs. The
 /// worker's journal must not have lost the record of the start.
-pub(super) fn requeue_unstarted_run<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn requeue_unstarted_run(
+    ctx: &mut ApplyContext<'_>,
     report: &AttemptReport,
     reason: &str,
     reconcile: bool,
@@ -184,8 +183,8 @@ pub(super) fn requeue_unstarted_run<V: View>(
 }
 
 /// Takes a run back from a worker that has left, or whose lease has expired.
-pub(super) fn reclaim_run<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn reclaim_run(
+    ctx: &mut ApplyContext<'_>,
     run: &Run,
     token: AttemptToken,
     cause: Cause,
@@ -208,18 +207,18 @@ pub(super) fn restore_lost_run(status: &mut TaskStatus, run: &Run) {
 }
 
 /// Lets `decide` end the current attempt of a run, and writes the status of its task afterwards.
-fn with_ending_attempt<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn with_ending_attempt(
+    ctx: &mut ApplyContext<'_>,
     old: &Run,
     token: AttemptToken,
-    decide: impl FnOnce(EndingAttempt<'_, '_, V>) -> Result<(), StorageFault>,
+    decide: impl FnOnce(EndingAttempt<'_, '_>) -> Result<(), StorageFault>,
 ) -> Result<(), HandlerError> {
     ctx.change_status(old.id.task, |ctx, status| decide(EndingAttempt { ctx, status, old, new: old.clone(), token }))
 }
 
 /// The current attempt of a run, while its end is applied. Each method that consumes it decides what becomes of the run, and writes the run.
-struct EndingAttempt<'a, 'c, V> {
-    ctx: &'a mut ApplyContext<'c, V>,
+struct EndingAttempt<'a, 'c> {
+    ctx: &'a mut ApplyContext<'c>,
     status: &'a mut TaskStatus,
     /// The run as it is stored.
     old: &'a Run,
@@ -228,7 +227,7 @@ struct EndingAttempt<'a, 'c, V> {
     token: AttemptToken,
 }
 
-impl<V: View> EndingAttempt<'_, '_, V> {
+impl EndingAttempt<'_, '_> {
     fn complete(mut self, result: &RunResult) -> Result<(), StorageFault> {
         record_result(&mut self.new, self.token, result);
         let reported = |message| Cause::Reported(truncate_reason(message).to_owned());

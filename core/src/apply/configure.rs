@@ -3,17 +3,13 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::config::Config;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 
-pub(super) fn configure<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    set: &Config,
-    unset: &[String],
-) -> Result<Reply, HandlerError> {
+pub(super) fn configure(ctx: &mut ApplyContext<'_>, set: &Config, unset: &[String]) -> Result<Reply, HandlerError> {
     for channel in set.default_channels() {
         ctx.require_channel("config.notify", channel)?;
     }
-    let mut config = Config::read(&*ctx.staged)?;
+    let mut config = Config::read(&ctx.staged)?;
     for key in unset {
         config.unset(key);
     }

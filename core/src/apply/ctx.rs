@@ -48,8 +48,8 @@ impl From<StorageFault> for HandlerError {
     }
 }
 
-pub(super) struct ApplyContext<'a, V> {
-    pub(super) staged: &'a mut StagedView<V>,
+pub(super) struct ApplyContext<'a> {
+    pub(super) staged: &'a mut StagedView<dyn View + 'a>,
     pub(super) meta: SchedulerMetadata,
     stored: SchedulerMetadata,
     at: LogPosition,
@@ -82,9 +82,13 @@ pub(super) struct Savepoint {
     queue_changes: usize,
 }
 
-impl<'a, V: View> ApplyContext<'a, V> {
-    pub(super) fn begin(staged: &'a mut StagedView<V>, at: LogPosition, now: Timestamp) -> Result<Self, StorageFault> {
-        let stored = SchedulerMetadata::read(staged)?;
+impl<'a> ApplyContext<'a> {
+    pub(super) fn begin(
+        staged: &'a mut StagedView<dyn View + 'a>,
+        at: LogPosition,
+        now: Timestamp,
+    ) -> Result<Self, StorageFault> {
+        let stored = SchedulerMetadata::read(&staged)?;
         if stored.level > SUPPORTED_FEATURE_LEVEL_MAX {
             return Err(StorageFault::Release { used: stored.level, known: SUPPORTED_FEATURE_LEVEL_MAX });
         }
@@ -210,7 +214,7 @@ impl<'a, V: View> ApplyContext<'a, V> {
     }
 
     pub(super) fn get<T: DeserializeOwned>(&self, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
-        read_record(&*self.staged, key)
+        read_record(&self.staged, key)
     }
 
     pub(super) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {

@@ -6,11 +6,10 @@ use crate::error::Rejection;
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::reason::{NoRunReason, StopReason};
 use crate::run::RunState;
-use crate::tables::View;
 use crate::task::{NextRun, TaskState, TaskStatus};
 
-pub(super) fn dequeue<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn dequeue(
+    ctx: &mut ApplyContext<'_>,
     principal: &str,
     task: &TaskRef,
     kill: bool,
@@ -29,11 +28,7 @@ pub(super) fn dequeue<V: View>(
     dequeue_now(ctx, id, kill)
 }
 
-pub(super) fn dequeue_now<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    id: TaskId,
-    kill: bool,
-) -> Result<Reply, HandlerError> {
+pub(super) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) -> Result<Reply, HandlerError> {
     let old = ctx.status(id)?;
     reject_if_task_terminated(id, &old)?;
     let task = ctx.task(id)?;

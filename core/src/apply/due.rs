@@ -7,7 +7,6 @@ use crate::limits;
 use crate::reason::StopReason;
 use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
 use crate::run::{Run, RunState};
-use crate::tables::View;
 use crate::time::Timestamp;
 
 /// Returns when `Due` concerns a run that has not ended.
@@ -32,7 +31,7 @@ pub(super) fn deadline(run: &Run) -> Option<Timestamp> {
     Some(run.scheduled_at.plus_millis(within))
 }
 
-pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[RunId]) -> Result<Reply, HandlerError> {
+pub(super) fn process_due_runs(ctx: &mut ApplyContext<'_>, runs: &[RunId]) -> Result<Reply, HandlerError> {
     let (mut count, mut more) = (0, false);
     for id in runs.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_command_change_limit_reached() {
@@ -47,7 +46,7 @@ pub(super) fn process_due_runs<V: View>(ctx: &mut ApplyContext<'_, V>, runs: &[R
 }
 
 /// Ends the wait of a run, or stops it at its deadline. Returns whether the time for that had come.
-fn process_due_run<V: View>(ctx: &mut ApplyContext<'_, V>, run: &Run) -> Result<bool, HandlerError> {
+fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
     let (task, now) = (run.id.task, ctx.now());
     let is_due = due_at(run).is_some_and(|at| at <= now);
     match run.state {

@@ -7,12 +7,12 @@ use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::reason::{NoRunReason, StopReason};
 use crate::run::RunOrigin;
-use crate::tables::{BacklogPeriod, SchedulerMetadata, View};
+use crate::tables::{BacklogPeriod, SchedulerMetadata};
 use crate::task::{MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-pub(super) fn fire_due_tasks<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn fire_due_tasks(
+    ctx: &mut ApplyContext<'_>,
     leader_since: Timestamp,
     items: &[FireItem],
 ) -> Result<Reply, HandlerError> {
@@ -37,7 +37,7 @@ pub(super) fn fire_due_tasks<V: View>(
     Ok(Reply::Fired { runs, refused, missed: ctx.meta.missed.saturating_sub(missed_before), closed })
 }
 
-pub(super) fn update_backlog_period<V: View>(ctx: &mut ApplyContext<'_, V>, has_more: bool) -> Reply {
+pub(super) fn update_backlog_period(ctx: &mut ApplyContext<'_>, has_more: bool) -> Reply {
     let last = ctx.now();
     let since = ctx.meta.backlog_start_or_now(last);
     ctx.meta.burst = has_more.then_some(BacklogPeriod { since, last });
@@ -77,8 +77,8 @@ fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMeta
     fits && ordered && moves_on && item.runs.len() <= limits::RUNS_PER_TASK_FIRING_MAX
 }
 
-fn fire_task<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn fire_task(
+    ctx: &mut ApplyContext<'_>,
     leader_since: Timestamp,
     item: &FireItem,
     old: &TaskStatus,
@@ -148,11 +148,7 @@ fn fire_task<V: View>(
 /// Returns a run that has waited too long for a worker, if the task has cron's policies: overlaps, and no catching up.
 ///
 /// Nothing else keeps such runs from piling up while their machine is down, and from starting together when it returns.
-fn find_unserved_run<V: View>(
-    ctx: &ApplyContext<'_, V>,
-    id: TaskId,
-    status: &TaskStatus,
-) -> Result<Option<u64>, HandlerError> {
+fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) -> Result<Option<u64>, HandlerError> {
     let is_like_cron = status.kind == ScheduleKind::Periodic
         && status.policy.task_overlap() == OverlapPolicy::Allow
         && status.policy.missed == MissedRunPolicy::Skip;

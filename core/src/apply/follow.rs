@@ -9,7 +9,7 @@ use crate::ledger::{LedgerLineContent, MissedRange};
 use crate::limits;
 use crate::reason::NoRunReason;
 use crate::run::{Run, RunOrigin, RunState};
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};
 
 impl NewRun {
@@ -23,7 +23,7 @@ impl NewRun {
     }
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Returns the name of a task, or its id if it has none.
     pub(super) fn name_or_id(&self, id: TaskId) -> Result<String, StorageFault> {
         let task: Option<Task> = self.get(&Key::Task(id))?;

@@ -16,7 +16,7 @@ use crate::task::TaskStatus;
 use crate::time::Timestamp;
 use std::collections::BTreeSet;
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Returns the new state of a run that is due and that no other run of its task holds up. The run waits for the first of these that
     /// applies: its needs, its predecessor, a pause, its own worker, its group. The group comes last, so that a run that cannot start
     /// takes no capacity from others.
@@ -52,7 +52,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(false);
         }
         let demands = WorkerRequirements::from_run(run);
-        let sessions = keys::Session::prefix().scan(&*self.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
+        let sessions = keys::Session::prefix().scan(&self.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
         for (key, value) in &sessions {
             let session: Session = decode_record(Table::Sessions, key, value)?;
             if !session.closing && demands.allows_session(&session) && !is_drained(self, &session.worker)? {

@@ -6,11 +6,11 @@ use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
 use crate::ledger::LedgerLine;
 use crate::limits;
-use crate::tables::{Table, View, keys};
+use crate::tables::{Table, keys};
 use crate::time::Timestamp;
 
-pub(super) fn delete<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn delete(
+    ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     numbers: &[u64],
     lines_before: Option<Timestamp>,
@@ -36,7 +36,7 @@ pub(super) fn delete<V: View>(
         // An earlier definition can contain a secret that was entered by mistake.
         ctx.delete_revisions(id, &ctx.task(id)?, before)?;
         for (key, line) in
-            keys::Ledger::with(id).records::<LedgerLine>(&*ctx.staged, limits::LEDGER_LINES_MAX as usize)?
+            keys::Ledger::with(id).records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
         {
             if line.at < before {
                 ctx.staged.delete(Table::Ledger, key);

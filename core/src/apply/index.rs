@@ -9,7 +9,7 @@ use crate::ids::{RunId, TaskId};
 use crate::queue::QueueColumn;
 use crate::run::WaitReason::{Blocked, Ready};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, ReadyPosition, TaskList, View, WaitingEntry};
+use crate::tables::{Key, ReadyPosition, TaskList, WaitingEntry};
 use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
@@ -121,7 +121,7 @@ pub(crate) fn run_outcome(state: RunState) -> RunOutcome {
     if state == RunState::Finished { RunOutcome::Finished } else { RunOutcome::Failed }
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Writes or deletes (`None`) a task's status and updates its index entry.
     ///
     /// If the task has ended and its outcome is known, tasks that wait for it are updated too.

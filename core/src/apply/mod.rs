@@ -109,7 +109,7 @@ impl MemTables {
     }
 }
 
-fn apply_item<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<Outcome, StorageFault> {
+fn apply_item(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Outcome, StorageFault> {
     let mark = ctx.savepoint();
     match authorize::authorize(ctx, item).and_then(|()| requests::apply_once(ctx, item, execute)) {
         Ok(reply) => Ok(Outcome { reply: Ok(reply), effects: ctx.take_effects() }),
@@ -121,13 +121,13 @@ fn apply_item<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) 
     }
 }
 
-fn execute<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
+fn execute(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let reply = dispatch(ctx, item)?;
     audit::record_command(ctx, item, &reply);
     Ok(reply)
 }
 
-fn dispatch<V: View>(ctx: &mut ApplyContext<'_, V>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
+fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
     let by = ctx.by.clone();
     match &item.command {
         Command::Submit { spec, policy, first } => submit::submit(ctx, &by, (spec, policy), *first),

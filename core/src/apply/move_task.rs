@@ -7,11 +7,10 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::{TaskId, TaskRef};
 use crate::ledger::MissedRange;
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::tables::View;
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 
-pub(super) fn move_task<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn move_task(
+    ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     generation: u64,
     schedule: &Schedule,
@@ -36,8 +35,8 @@ pub(super) fn move_task<V: View>(
 }
 
 /// Records the due occurrences of a schedule that is replaced, without those that were fired since the plan. The caller writes `status`.
-pub(super) fn record_due_occurrences<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn record_due_occurrences(
+    ctx: &mut ApplyContext<'_>,
     id: TaskId,
     status: &mut TaskStatus,
     due: Option<&DueOccurrences>,
@@ -59,8 +58,8 @@ pub(super) fn record_due_occurrences<V: View>(
 
 /// Gives a task another schedule, with the parents and the ending that it waits for. A task in the spool stays there. The caller writes
 /// `status`.
-pub(super) fn reschedule<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn reschedule(
+    ctx: &mut ApplyContext<'_>,
     id: TaskId,
     status: &mut TaskStatus,
     schedule: &Schedule,

@@ -11,7 +11,7 @@ use crate::needs::{NeedState, needing_tasks, read_need_states};
 use crate::reason::RunReason;
 use crate::run::WaitReason::Needing;
 use crate::run::{Need, Run, RunOrigin, RunState};
-use crate::tables::{Key, View, keys};
+use crate::tables::{Key, keys};
 use crate::task::{NextRun, Policy, ScheduleKind, TaskSpec, TaskStatus};
 use crate::time::Timestamp;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,8 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const FIELD: &str = "policy.needs";
 
 /// Stores the occurrences that a run needs. Releases it if their runs have finished, and fails it if one of them can never have a run.
-pub(super) fn release<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn release(
+    ctx: &mut ApplyContext<'_>,
     id: RunId,
     generation: u64,
     time_before_jitter: Option<Timestamp>,
@@ -41,7 +41,7 @@ pub(super) fn release<V: View>(
         }
         need.at = item.at;
     }
-    let states = read_need_states(&*ctx.staged, &run, &old_status)?;
+    let states = read_need_states(&ctx.staged, &run, &old_status)?;
     let hopeless = states.iter().find(|state| state.status.is_none() || state.need.at.is_none());
     let mut failure = hopeless.map(|state| RunReason::NeedImpossible(state.summary()));
     if failure.is_none() && states.iter().all(NeedState::is_met) {
@@ -72,7 +72,7 @@ fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReaso
 }
 
 /// All methods that take a mutable `status` leave it to the caller to write it.
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Checks the needs of a definition. `old` are the definition and the policies that it replaces.
     pub(super) fn check_needs(
         &self,
@@ -84,14 +84,14 @@ impl<V: View> ApplyContext<'_, V> {
         let (namespace, recurs) = (&spec.namespace, spec.schedule.is_periodic());
         if let Some((old, _)) = old.filter(|(old, _)| old.schedule.is_periodic() && (!recurs || spec.name.is_none()))
             && let Some(name) = &old.name
-            && let Some(by) = needing_tasks(&*self.staged, namespace, name)?.first()
+            && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
         {
             let field = if recurs { "name" } else { "schedule" };
             return refuse(field, format!("task {by} needs this task, so it must recur and have a name"));
         }
         // The name of a dequeued task can still be needed.
         if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
-            && let Some(by) = needing_tasks(&*self.staged, namespace, name)?.first()
+            && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
         {
             return refuse("name", format!("task {by} needs a task with this name, which must therefore recur"));
         }
@@ -107,7 +107,7 @@ impl<V: View> ApplyContext<'_, V> {
                 return refuse(FIELD, format!("task {name} does not recur; expected one with every, cron or rrule"));
             }
             let most = limits::DEPENDENTS_MAX as usize;
-            if needing_tasks(&*self.staged, namespace, name)?.len() >= most {
+            if needing_tasks(&self.staged, namespace, name)?.len() >= most {
                 return refuse(FIELD, format!("{most} tasks need task {name} already, which is the maximum"));
             }
         }
@@ -203,7 +203,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Fails a run whose needs were not met in time.
     pub(super) fn end_wait_for_needs(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
-        let states = read_need_states(&*self.staged, run, status)?;
+        let states = read_need_states(&self.staged, run, status)?;
         let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::summary).collect();
         self.fail_run(status, run, RunReason::NeedsUnmet(unmet))
     }
@@ -249,7 +249,7 @@ impl<V: View> ApplyContext<'_, V> {
         let Some((from, to)) = names.filter(|(from, to)| from != to) else {
             return Ok(());
         };
-        for id in needing_tasks(&*self.staged, &old.namespace, from)? {
+        for id in needing_tasks(&self.staged, &old.namespace, from)? {
             let (mut task, old) = (self.task(id)?, self.status(id)?);
             let mut status = old.clone();
             // An update that was derived from the old definition must not bring the old name back.
@@ -265,7 +265,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Whether retention must keep a run, because a run that waits needs it, or is not paired yet and may need it.
     pub(super) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
         for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
-            if !keys::Need::with(run.id.task).with(at).scan(&*self.staged, 1)?.is_empty() {
+            if !keys::Need::with(run.id.task).with(at).scan(&self.staged, 1)?.is_empty() {
                 return Ok(true);
             }
         }

@@ -7,10 +7,10 @@ use crate::limits;
 use crate::notice::{Event, Notification};
 use crate::report::{Incident, Report, RunSummary};
 use crate::run::Run;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{NotifyRule, TaskStatus};
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Notifies the receivers that want the end of every run.
     pub(super) fn notify_of_end(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
         for rule in &status.policy.notify {
@@ -27,7 +27,7 @@ impl<V: View> ApplyContext<'_, V> {
                 namespace: status.namespace.clone(),
                 at: self.now(),
                 event,
-                report: Report::for_run(&*self.staged, run, Incident::RunEnded(RunSummary::new(run, self.now())))?,
+                report: Report::for_run(&self.staged, run, Incident::RunEnded(RunSummary::new(run, self.now())))?,
             });
         }
         Ok(())
@@ -42,7 +42,7 @@ impl<V: View> ApplyContext<'_, V> {
 }
 
 /// Deletes notifications, and moves the head behind those that are gone.
-pub(super) fn delete_notices<V: View>(ctx: &mut ApplyContext<'_, V>, numbers: &[u64]) -> Result<Reply, HandlerError> {
+pub(super) fn delete_notices(ctx: &mut ApplyContext<'_>, numbers: &[u64]) -> Result<Reply, HandlerError> {
     let mut count = 0;
     for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
         let key = Key::Notice(*number);

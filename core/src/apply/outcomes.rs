@@ -6,11 +6,11 @@ use crate::ids::TaskId;
 use crate::limits;
 use crate::outcomes::{OutcomeRecord, Span, find_record, outcome_at};
 use crate::run::{Run, RunState};
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{OccurrenceOutcome, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Records the end of a run as the outcome of its occurrence. A run that was cancelled before it started replaces no outcome.
     pub(super) fn record_run_outcome(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         let (task, at) = (run.id.task, run.scheduled_at);
@@ -41,7 +41,7 @@ impl<V: View> ApplyContext<'_, V> {
             let range = Span { first, last, count, outcome };
             return self.add_outcome_record(task, status, &Key::Outcomes(task, true, last), &[range]);
         }
-        match outcome_at(&*self.staged, task, first)? {
+        match outcome_at(&self.staged, task, first)? {
             Some(_) => Ok(()),
             None => self.set_outcome(task, status, first, outcome),
         }
@@ -55,7 +55,7 @@ impl<V: View> ApplyContext<'_, V> {
         outcome: OccurrenceOutcome,
     ) -> Result<(), StorageFault> {
         let mut spans = vec![Span { first: at, last: at, count: 1, outcome }];
-        let Some((until, record)) = find_record(&*self.staged, task, false, at)? else {
+        let Some((until, record)) = find_record(&self.staged, task, false, at)? else {
             return self.add_outcome_record(task, status, &Key::Outcomes(task, false, Timestamp::MAX), &spans);
         };
         spans.extend(record.into_spans().flat_map(|span| span.around(at, at)).flatten());
@@ -85,7 +85,7 @@ impl<V: View> ApplyContext<'_, V> {
         for _ in 0..status.outcome_records.saturating_sub(1).min(2) {
             let mut oldest = Vec::new();
             for is_range in [false, true] {
-                let found = find_record(&*self.staged, task, is_range, Timestamp::MIN)?;
+                let found = find_record(&self.staged, task, is_range, Timestamp::MIN)?;
                 oldest.extend(found.map(|(until, record)| (until, is_range, record.written_at)));
             }
             if let Some((until, is_range, written_at)) = oldest.into_iter().min()

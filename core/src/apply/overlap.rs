@@ -11,10 +11,9 @@ use crate::ids::{RunId, TaskId};
 use crate::reason::StopReason;
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
 use crate::run::{Run, RunOrigin, RunState};
-use crate::tables::View;
 use crate::task::{OverlapPolicy, TaskStatus};
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Returns where a run goes that is neither skipped nor refused.
     pub(super) fn place_run(
         &self,

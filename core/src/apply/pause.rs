@@ -9,12 +9,11 @@ use crate::ledger::MissedRange;
 use crate::run::RunState;
 use crate::run::WaitReason::{Blocked, Paused, Ready};
 use crate::schedule::Schedule;
-use crate::tables::View;
 use crate::task::{NextRun, Pause, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-pub(super) fn pause<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn pause(
+    ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     until: Option<Timestamp>,
     note: &str,
@@ -38,8 +37,8 @@ pub(super) fn pause<V: View>(
     Ok(task_reply(id, ctx.task(id)?.spec.name, &status))
 }
 
-pub(super) fn resume<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn resume(
+    ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     generation: u64,
     next: NextRun,
@@ -74,11 +73,7 @@ pub(super) fn resume<V: View>(
 
 /// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] and
 /// [`crate::limits::UNFINISHED_CHILDREN_MAX`] limit their number.
-fn pause_or_resume_runs<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    task: TaskId,
-    status: &TaskStatus,
-) -> Result<(), HandlerError> {
+fn pause_or_resume_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), HandlerError> {
     let live = status.live.iter().map(|number| RunId::new(task, *number));
     for id in live.chain(ctx.unfinished_children_of_task(task)?) {
         let old = ctx.run(id)?;

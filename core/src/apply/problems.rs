@@ -11,12 +11,12 @@ use crate::notice::{Notification, Stage};
 use crate::problem::{Problem, ProblemId, ProblemKind};
 use crate::report::{Incident, Report, RunSummary};
 use crate::run::{Run, RunOrigin, RunState};
-use crate::tables::{View, keys};
+use crate::tables::keys;
 use crate::task::{ScheduleKind, TaskState, TaskStatus};
 
 /// Applies what the leader has found. It finds again whatever does not fit into this step.
-pub(super) fn update<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn update(
+    ctx: &mut ApplyContext<'_>,
     open: &[(ProblemId, Report)],
     close: &[ProblemId],
     review: &[ProblemId],
@@ -33,13 +33,13 @@ pub(super) fn update<V: View>(
     for (id, report) in open.iter().take(ITEMS_PER_COMMAND_MAX) {
         let similar = keys::Problem::with(id.kind as u8).with(&id.namespace);
         let is_full = ctx.meta.problems[id.kind as usize] >= PROPOSED_PROBLEMS_MAX as u64
-            && similar.scan(&*ctx.staged, PROPOSED_PROBLEMS_MAX)?.len() == PROPOSED_PROBLEMS_MAX;
-        if !is_full || Problem::read(&*ctx.staged, id)?.is_some() {
+            && similar.scan(&ctx.staged, PROPOSED_PROBLEMS_MAX)?.len() == PROPOSED_PROBLEMS_MAX;
+        if !is_full || Problem::read(&ctx.staged, id)?.is_some() {
             ctx.open_problem(id.clone(), |_| report.clone())?;
         }
     }
     for id in review.iter().take(ITEMS_PER_COMMAND_MAX) {
-        match Problem::read(&*ctx.staged, id)? {
+        match Problem::read(&ctx.staged, id)? {
             Some(problem) if problem.is_quiet(ctx.now()) => {
                 ctx.close_problem(id, Incident::QuietSince(problem.reported_at))?;
             }
@@ -50,21 +50,21 @@ pub(super) fn update<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn dismiss<V: View>(ctx: &mut ApplyContext<'_, V>, id: &ProblemId) -> Result<Reply, HandlerError> {
+pub(super) fn dismiss(ctx: &mut ApplyContext<'_>, id: &ProblemId) -> Result<Reply, HandlerError> {
     ctx.caller.check_call(Call::DismissProblem, Some(&id.namespace))?;
     if ProblemKind::OBSERVED.contains(&id.kind) {
         return Err(
             Rejection::invalid("problem", format!("{id} cannot be dismissed; it closes when its cause ends")).into()
         );
     }
-    if Problem::read(&*ctx.staged, id)?.is_none() {
+    if Problem::read(&ctx.staged, id)?.is_none() {
         return Err(Rejection::not_found(format!("problem {id} in namespace {:?}", id.namespace)).into());
     }
     ctx.close_problem(id, Incident::DismissedBy(ctx.by.clone()))?;
     Ok(Reply::Done)
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Counts a run that shows the health of its task and has finished, failed or is LOST. The caller writes `status`.
     pub(super) fn record_health(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
         let recent = &mut status.recent;
@@ -86,7 +86,7 @@ impl<V: View> ApplyContext<'_, V> {
             failures: recent.failures,
             last_success: recent.finished_at,
         };
-        let report = Report::for_run(&*self.staged, run, incident)?;
+        let report = Report::for_run(&self.staged, run, incident)?;
         self.open_task_problem(ProblemKind::Failing, run.id.task, status, report)
     }
 
@@ -102,7 +102,7 @@ impl<V: View> ApplyContext<'_, V> {
         } else {
             Incident::Missed { range: range.clone(), can_backfill: status.kind == ScheduleKind::Periodic }
         };
-        let report = Report::for_task(&*self.staged, task, incident)?;
+        let report = Report::for_task(&self.staged, task, incident)?;
         self.open_task_problem(ProblemKind::Missed, task, status, report)
     }
 
@@ -116,7 +116,7 @@ impl<V: View> ApplyContext<'_, V> {
             return Ok(());
         }
         let id = ProblemId::new(ProblemKind::Missed, &status.namespace, run.id.task);
-        let missed = Problem::read(&*self.staged, &id)?.and_then(|problem| problem.report.backfill_range());
+        let missed = Problem::read(&self.staged, &id)?.and_then(|problem| problem.report.backfill_range());
         if run.origin.is_current() || missed.is_some_and(|(_, last)| last == run.scheduled_at) {
             self.close_problem(&id, Incident::RunsAgain)?;
         }
@@ -154,7 +154,7 @@ impl<V: View> ApplyContext<'_, V> {
 
     /// Opens a problem, or replaces its report. `report` gets the number of reports, its own included.
     fn open_problem(&mut self, id: ProblemId, report: impl FnOnce(u64) -> Report) -> Result<(), StorageFault> {
-        let Some(mut problem) = Problem::read(&*self.staged, &id)? else {
+        let Some(mut problem) = Problem::read(&self.staged, &id)? else {
             self.meta.problems[id.kind as usize] += 1;
             return self.announce_problem(Problem::new(id, report(1), self.now()));
         };
@@ -170,7 +170,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Stores a problem, and the notifications that are due about it.
     fn announce_problem(&mut self, mut problem: Problem) -> Result<(), StorageFault> {
         let now = self.now();
-        let due = problem.due_announcement(&*self.staged, now)?;
+        let due = problem.due_announcement(&self.staged, now)?;
         // Their incident would otherwise stay open for ever.
         for to in problem.receivers.iter().filter(|to| !due.receivers.contains(to)) {
             let mut notice = Notification::for_problem(to, &problem, Stage::Closed, now);
@@ -193,7 +193,7 @@ impl<V: View> ApplyContext<'_, V> {
         id: &ProblemId,
         ending: impl Into<Option<Incident>>,
     ) -> Result<(), StorageFault> {
-        let Some(mut problem) = Problem::read(&*self.staged, id)? else {
+        let Some(mut problem) = Problem::read(&self.staged, id)? else {
             return Ok(());
         };
         self.delete(&id.key());

@@ -16,8 +16,8 @@ use crate::time::Timestamp;
 
 /// Settles the oldest failures. With the last one, it closes the problems of the queue. A retry counts only the jobs that run again, and
 /// closes nothing if it finds no failure.
-pub(super) fn settle<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn settle(
+    ctx: &mut ApplyContext<'_>,
     (namespace, queue): (&str, &str),
     retries: bool,
     until: Timestamp,
@@ -34,7 +34,7 @@ pub(super) fn settle<V: View>(
     let more = failed.len() > ITEMS_PER_COMMAND_MAX;
     let is_in_vain = retries && failed.is_empty();
     if !more && !is_in_vain && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
-        for problem in Problem::of_queue(&*ctx.staged, namespace, queue)? {
+        for problem in Problem::of_queue(&ctx.staged, namespace, queue)? {
             ctx.close_problem(&problem.id, Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries })?;
         }
     }
@@ -42,7 +42,7 @@ pub(super) fn settle<V: View>(
 }
 
 /// Retries or dismisses a job. Returns whether it runs again.
-fn settle_job<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
+fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
     // Old arguments must not undo the work of a later call.
     let retries = retries && !ctx.is_superseded(id, &old)?;
@@ -63,7 +63,7 @@ fn settle_job<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, retries: bool)
     Ok(false)
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Moves a job or run from one counter to another.
     pub(super) fn move_queue_count(&mut self, old: Option<QueueCounter<'_>>, new: Option<QueueCounter<'_>>) {
         if old != new {

@@ -11,7 +11,7 @@ use crate::run::Run;
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Returns [`StartLog::next_start`] for a run, with or without a rate.
     pub(super) fn next_start(&self, run: &Run, reserved: u64) -> Result<Option<Timestamp>, StorageFault> {
         let Some((group, rate)) = run.rate() else {

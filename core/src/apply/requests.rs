@@ -7,15 +7,15 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::RequestKey;
 use crate::limits;
 use crate::schedule::format_duration;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 
-type Handler<'a, V> = fn(&mut ApplyContext<'a, V>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
+type Handler<'a> = fn(&mut ApplyContext<'a>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
 
 /// Applies a command unless its request has a stored reply. Rejects are not stored.
-pub(super) fn apply_once<'a, V: View>(
-    ctx: &mut ApplyContext<'a, V>,
+pub(super) fn apply_once<'a>(
+    ctx: &mut ApplyContext<'a>,
     item: &CommandWithOrigin,
-    handler: Handler<'a, V>,
+    handler: Handler<'a>,
 ) -> Result<Reply, HandlerError> {
     let Some(request) = &item.request else {
         return handler(ctx, item);
@@ -62,13 +62,10 @@ pub(super) fn apply_once<'a, V: View>(
 }
 
 /// Counts a caller's key for its namespace, and returns that. A caller without access to it uses up its own first namespace instead.
-fn count_request_key_against_quota<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    namespace: &str,
-) -> Result<String, HandlerError> {
+fn count_request_key_against_quota(ctx: &mut ApplyContext<'_>, namespace: &str) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own.filter(|_| !ctx.caller.rights.reaches(namespace)).map_or(namespace, String::as_str).to_owned();
-    let most = Config::read(&*ctx.staged)?.request_keys_max();
+    let most = Config::read(&ctx.staged)?.request_keys_max();
     if update_key_count(ctx, &charged, 1)? > most {
         let what = format!(
             "namespace {charged:?} has used {most} request keys within {}, which is the maximum (setting request_keys_max)",
@@ -80,11 +77,7 @@ fn count_request_key_against_quota<V: View>(
 }
 
 /// Changes the number of a namespace's request keys, and returns it.
-pub(super) fn update_key_count<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    namespace: &str,
-    change: i64,
-) -> Result<u64, StorageFault> {
+pub(super) fn update_key_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i64) -> Result<u64, StorageFault> {
     let key = Key::KeyCount(namespace);
     let count = ctx.get(&key)?.unwrap_or(0u64).saturating_add_signed(change);
     if count == 0 {

@@ -10,11 +10,10 @@ use crate::ledger::LedgerLineContent;
 use crate::reason::RunReason;
 use crate::run::WaitReason::{Deferred, Delayed, Paused, Ready};
 use crate::run::{AttemptEnd, LostRunOutcome, RunState};
-use crate::tables::View;
 use crate::task::TaskState;
 
-pub(super) fn resolve_lost_run<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn resolve_lost_run(
+    ctx: &mut ApplyContext<'_>,
     principal: &str,
     id: RunId,
     resolution: LostRunOutcome,

@@ -21,14 +21,14 @@ const RUNS_PER_PAGE: usize = 8;
 const NEEDED_RUN_RECHECK_MS: i64 = 60_000;
 const OUTCOMES: [RunOutcome; 2] = [RunOutcome::Finished, RunOutcome::Failed];
 
-pub(super) fn apply_retention<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn apply_retention(
+    ctx: &mut ApplyContext<'_>,
     expired: &[TaskId],
     oldest: &[TaskId],
     requests_until: Timestamp,
 ) -> Result<Reply, HandlerError> {
     let mut count = 0;
-    let ended_max = Config::read(&*ctx.staged)?.ended_tasks_max();
+    let ended_max = Config::read(&ctx.staged)?.ended_tasks_max();
     for (position, id) in expired.iter().chain(oldest).enumerate().take(limits::ITEMS_PER_COMMAND_MAX) {
         if ctx.is_command_change_limit_reached() {
             break;
@@ -43,7 +43,7 @@ pub(super) fn apply_retention<V: View>(
 }
 
 /// Deletes what has expired of a task. Returns whether anything has changed.
-fn prune_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, too_many: bool) -> Result<bool, HandlerError> {
+fn prune_task(ctx: &mut ApplyContext<'_>, id: TaskId, too_many: bool) -> Result<bool, HandlerError> {
     let Some(old) = ctx.find_status(id)? else {
         return Ok(false);
     };
@@ -65,8 +65,8 @@ fn prune_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, too_many: bool
 /// Deletes the expired runs with one outcome, and finds the next expiry. The caller writes `status`.
 ///
 /// Runs do not end in the order of their numbers. But none ends before a run with a lower number was due, so the walk stops there.
-fn expire_runs<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn expire_runs(
+    ctx: &mut ApplyContext<'_>,
     id: TaskId,
     status: &mut TaskStatus,
     outcome: RunOutcome,
@@ -126,7 +126,7 @@ fn expire_runs<V: View>(
 
 /// Deletes an ended task and everything that belongs to it. One with many runs takes several steps. Of a task that is kept for its name,
 /// it only ends the LOST runs.
-fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
+fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -> Result<(), HandlerError> {
     let mut status = old.clone();
     for number in &old.lost {
         if ctx.is_command_change_limit_reached() {
@@ -172,7 +172,7 @@ fn delete_ended_task<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &T
 }
 
 /// Deletes expired replies: counts them, then deletes them as one range.
-fn prune_stored_replies<V: View>(ctx: &mut ApplyContext<'_, V>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
+fn prune_stored_replies(ctx: &mut ApplyContext<'_>, until: Timestamp) -> Result<(u64, bool), StorageFault> {
     const REPLIES_PER_STEP: usize = 8 * limits::ITEMS_PER_COMMAND_MAX;
     let (from, to) = keys::ClientRequest::until(until);
     let expired = ctx.staged.scan(Table::Requests, &from, &to, REPLIES_PER_STEP)?;

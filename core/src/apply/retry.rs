@@ -8,10 +8,9 @@ use crate::ids::{RunId, TaskId};
 use crate::reason::{RequeueReason, RunReason};
 use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::{AttemptEnd, Run, RunState};
-use crate::tables::View;
 use crate::task::{RetryPolicy, TaskState, TaskStatus};
 
-pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result<Reply, HandlerError> {
+pub(super) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
     let old_run = ctx.run(id)?;
     let old = ctx.status(id.task)?;
     let mut status = old.clone();
@@ -63,8 +62,8 @@ pub(super) fn retry<V: View>(ctx: &mut ApplyContext<'_, V>, id: RunId) -> Result
 }
 
 /// Applies changed tries and delays to the runs that wait for their next try. The caller writes `status`.
-pub(super) fn apply_changed_tries<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn apply_changed_tries(
+    ctx: &mut ApplyContext<'_>,
     task: TaskId,
     status: &mut TaskStatus,
     before: RetryPolicy,

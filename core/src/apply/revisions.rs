@@ -5,11 +5,11 @@ use crate::error::StorageFault;
 use crate::ids::TaskId;
 use crate::limits::{REVISIONS_BYTES_MAX, REVISIONS_MAX};
 use crate::revisions::read_revisions;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{DefinitionChange, Task, TaskSpec};
 use crate::time::Timestamp;
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Gives a task another definition, and keeps the old one. Returns the new record.
     pub(super) fn replace_definition(&mut self, id: TaskId, old: Task, spec: TaskSpec) -> Result<Task, StorageFault> {
         if spec == old.spec {
@@ -30,7 +30,7 @@ impl<V: View> ApplyContext<'_, V> {
         let task = Task { spec, change, ..old };
         self.put(&Key::Task(id), &task);
         let mut bytes = 0;
-        for (earlier, size) in read_revisions(&*self.staged, id, &task)? {
+        for (earlier, size) in read_revisions(&self.staged, id, &task)? {
             let number = earlier.last_change().revision;
             bytes += size;
             if bytes > REVISIONS_BYTES_MAX && number != last.revision {
@@ -43,7 +43,7 @@ impl<V: View> ApplyContext<'_, V> {
     /// Deletes the definitions of a task that were replaced before an instant, and all older ones.
     pub(super) fn delete_revisions(&mut self, id: TaskId, task: &Task, before: Timestamp) -> Result<(), StorageFault> {
         let mut replaced_at = task.change.as_ref().map_or(Timestamp::MAX, |change| change.at);
-        for (earlier, _) in read_revisions(&*self.staged, id, task)? {
+        for (earlier, _) in read_revisions(&self.staged, id, task)? {
             let change = earlier.last_change();
             if replaced_at < before {
                 self.delete(&Key::Revision(id, change.revision));

@@ -33,7 +33,7 @@ pub(super) enum InitialRunState {
     Deferred,
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Creates the next run of a task. The caller writes `status`.
     pub(super) fn create_run(
         &mut self,

@@ -4,11 +4,10 @@ use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_stat
 use super::submit::task_reply;
 use crate::command::Reply;
 use crate::ids::TaskId;
-use crate::tables::View;
 use crate::task::NextRun;
 
-pub(super) fn store_search_result<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn store_search_result(
+    ctx: &mut ApplyContext<'_>,
     id: TaskId,
     generation: u64,
     next: NextRun,

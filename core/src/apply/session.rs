@@ -23,8 +23,8 @@ use std::collections::BTreeSet;
 ///
 /// Rejects a journal that contradicts its session, because it was restored or copied. If the worker has a new journal, the old session
 /// stays until its leases expire, because its processes may still run.
-pub(super) fn open<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn open(
+    ctx: &mut ApplyContext<'_>,
     mut session: Session,
     openings: &[u64],
     held: &[(RunId, AttemptToken)],
@@ -84,8 +84,8 @@ pub(super) fn open<V: View>(
 
 /// Returns a job to the worker that still has its attempt after the end of the lease, unless the run has moved on. So a worker that was cut
 /// off neither repeats its work nor loses its results.
-fn resume_lost_attempt<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn resume_lost_attempt(
+    ctx: &mut ApplyContext<'_>,
     run: &mut Run,
     token: AttemptToken,
     (id, session): (SessionId, &Session),
@@ -122,7 +122,7 @@ fn resume_lost_attempt<V: View>(
 ///
 /// A worker that the cluster does not remember then gets a suffix, so that no token blocks another by taking its name first. A machine is
 /// refused instead, because runs on each worker and drains know it by its name.
-fn claim_name<V: View>(ctx: &ApplyContext<'_, V>, session: &mut Session) -> Result<(), HandlerError> {
+fn claim_name(ctx: &ApplyContext<'_>, session: &mut Session) -> Result<(), HandlerError> {
     if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
         let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
         let kept = session.worker.floor_char_boundary(limits::NAME_BYTES_MAX - suffix.len());
@@ -139,7 +139,7 @@ fn claim_name<V: View>(ctx: &ApplyContext<'_, V>, session: &mut Session) -> Resu
     Err(Rejection::Denied { problem }.into())
 }
 
-fn is_name_free<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
+fn is_name_free(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFault> {
     let holder: Option<Session> = match ctx.get(&Key::Worker(worker))? {
         Some(id) => ctx.get(&Key::Session(id))?,
         None => find_absent(ctx, worker)?.map(|absent| absent.session),
@@ -174,8 +174,8 @@ fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Re
 
 /// Returns the reporting session and updates its journal position. Reports can arrive out of order, so a lower position is valid; the same
 /// length with another hash is not.
-pub(super) fn update_reporting_session<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn update_reporting_session(
+    ctx: &mut ApplyContext<'_>,
     id: SessionId,
     position: Option<JournalPosition>,
 ) -> Result<Session, HandlerError> {
@@ -219,8 +219,8 @@ pub fn decide_held_attempt_action(
 /// the next command continues. Deletes the session with its last run.
 ///
 /// A session that was reopened since the leader's decision stays: its worker was told to continue.
-pub(super) fn expire<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn expire(
+    ctx: &mut ApplyContext<'_>,
     id: SessionId,
     bound: AttemptToken,
     silent_ms: u64,
@@ -231,13 +231,13 @@ pub(super) fn expire<V: View>(
 }
 
 /// Ends all leases of a session in a restored backup, in the same bounded steps. Its worker was in contact until the backup.
-pub(super) fn abandon<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId) -> Result<Reply, HandlerError> {
+pub(super) fn abandon(ctx: &mut ApplyContext<'_>, id: SessionId) -> Result<Reply, HandlerError> {
     end_leases(ctx, id, load_session(ctx, id)?, ctx.now(), u64::MAX)
 }
 
 /// Ends the leases that are shorter than `silent_ms`. The worker's last contact was at `since`.
-fn end_leases<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn end_leases(
+    ctx: &mut ApplyContext<'_>,
     id: SessionId,
     mut session: Session,
     since: Timestamp,
@@ -278,8 +278,8 @@ fn end_leases<V: View>(
 /// stays for the runs that the worker has `kept`, until it returns or their leases expire.
 ///
 /// A session that was reopened since the worker left stays: the request is late.
-pub(super) fn close<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn close(
+    ctx: &mut ApplyContext<'_>,
     id: SessionId,
     bound: AttemptToken,
     kept: &BTreeSet<RunId>,
@@ -303,8 +303,8 @@ pub(super) fn close<V: View>(
 }
 
 /// Returns the first runs of a session, beginning with `first`.
-fn held_run_ids<V: View>(
-    ctx: &ApplyContext<'_, V>,
+fn held_run_ids(
+    ctx: &ApplyContext<'_>,
     id: SessionId,
     first: Option<RunId>,
     most: usize,
@@ -315,18 +315,14 @@ fn held_run_ids<V: View>(
     keys.iter().map(|(key, _)| keys::Running::parts(key).map(|(_, run)| run)).collect()
 }
 
-fn held_run<V: View>(ctx: &ApplyContext<'_, V>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
+fn held_run(ctx: &ApplyContext<'_>, id: RunId) -> Result<(Run, AttemptToken), StorageFault> {
     let run = ctx.find_run(id)?;
     let held = run.and_then(|run| run.state.current_attempt_and_session().map(|(token, _)| (run, token)));
     held.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
 /// Deletes a session without runs. Any other gets no new ones. Returns whether it stays.
-fn close_or_remove<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    id: SessionId,
-    mut session: Session,
-) -> Result<bool, StorageFault> {
+fn close_or_remove(ctx: &mut ApplyContext<'_>, id: SessionId, mut session: Session) -> Result<bool, StorageFault> {
     let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {
         session.closing = true;
@@ -340,12 +336,12 @@ fn close_or_remove<V: View>(
 }
 
 /// Whether the lease of a session has expired.
-pub(super) fn is_lease_expired<V: View>(ctx: &ApplyContext<'_, V>, id: SessionId) -> Result<bool, StorageFault> {
+pub(super) fn is_lease_expired(ctx: &ApplyContext<'_>, id: SessionId) -> Result<bool, StorageFault> {
     let session: Option<Session> = ctx.get(&Key::Session(id))?;
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
-fn load_session<V: View>(ctx: &ApplyContext<'_, V>, id: SessionId) -> Result<Session, HandlerError> {
+fn load_session(ctx: &ApplyContext<'_>, id: SessionId) -> Result<Session, HandlerError> {
     let session: Option<Session> = ctx.get(&Key::Session(id))?;
     let caller = ctx.caller.principal;
     // A worker can only act on its own session.
@@ -354,8 +350,8 @@ fn load_session<V: View>(ctx: &ApplyContext<'_, V>, id: SessionId) -> Result<Ses
 }
 
 /// Returns a session whose newest opening is still `bound`.
-fn load_session_unless_reopened<V: View>(
-    ctx: &ApplyContext<'_, V>,
+fn load_session_unless_reopened(
+    ctx: &ApplyContext<'_>,
     id: SessionId,
     bound: AttemptToken,
 ) -> Result<Session, HandlerError> {
@@ -366,7 +362,7 @@ fn load_session_unless_reopened<V: View>(
     Err(Rejection::wrong_state(format!("session {id}"), "reopened", "the newer opening renewed its lease").into())
 }
 
-fn remove<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, session: &Session) -> Result<(), StorageFault> {
+fn remove(ctx: &mut ApplyContext<'_>, id: SessionId, session: &Session) -> Result<(), StorageFault> {
     ctx.meta.sessions -= 1;
     ctx.meta.slots -= session.user_slots();
     ctx.delete(&Key::Session(id));
@@ -383,11 +379,7 @@ fn remove<V: View>(ctx: &mut ApplyContext<'_, V>, id: SessionId, session: &Sessi
 }
 
 /// Removes the name of a session, unless a newer session has it. Returns whether it was removed.
-fn delete_worker_name<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    id: SessionId,
-    worker: &str,
-) -> Result<bool, StorageFault> {
+fn delete_worker_name(ctx: &mut ApplyContext<'_>, id: SessionId, worker: &str) -> Result<bool, StorageFault> {
     let worker = Key::Worker(worker);
     let is_own = ctx.get::<SessionId>(&worker)? == Some(id);
     if is_own {

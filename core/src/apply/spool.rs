@@ -8,13 +8,13 @@ use crate::ids::TaskId;
 use crate::ledger::{LedgerLineContent, SpoolFailure};
 use crate::limits;
 use crate::reason::NoRunReason;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{NextRun, OverlapPolicy, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Applies the oldest operations, in order, with the run times that the leader recomputed.
-pub(super) fn apply_spooled_operations<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn apply_spooled_operations(
+    ctx: &mut ApplyContext<'_>,
     items: &[SpoolReleaseItem],
 ) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
@@ -50,7 +50,7 @@ pub(super) fn apply_spooled_operations<V: View>(
 }
 
 /// Applies a spooled operation. If it is rejected, writes a ledger line.
-fn apply_operation<V: View>(ctx: &mut ApplyContext<'_, V>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
+fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
     let id = op.action.task();
     ctx.by.clone_from(&op.principal);
     ctx.trace = op.trace;
@@ -90,7 +90,7 @@ fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRu
     }
 }
 
-fn enqueue<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
+fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
     let old = ctx.status(id)?;
     let mut status = old.clone();
@@ -104,7 +104,7 @@ fn enqueue<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, next: NextRun) ->
 }
 
 /// Deletes operations. With an `enqueue`, also deletes its task.
-pub(super) fn clear<V: View>(ctx: &mut ApplyContext<'_, V>, upto: u64) -> Result<Reply, HandlerError> {
+pub(super) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, HandlerError> {
     let mut count = 0;
     while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
         && count < limits::ITEMS_PER_COMMAND_MAX as u64
@@ -123,7 +123,7 @@ pub(super) fn clear<V: View>(ctx: &mut ApplyContext<'_, V>, upto: u64) -> Result
     Ok(Reply::Count { count, more: ctx.meta.spool_head < upto.min(ctx.meta.spool_tail) })
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     pub(super) fn reject_if_shut_down(&self) -> Result<(), Rejection> {
         if self.meta.shutdown.is_some() {
             return Err(Rejection::wrong_state("the scheduler", "shut down", "start it first"));

@@ -9,7 +9,7 @@ use crate::ids::TaskId;
 use crate::reason::StopReason;
 use crate::run::RunOrigin;
 use crate::schedule::Schedule;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{DefinitionChange, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -25,8 +25,8 @@ struct NewTask<'a> {
     change: Option<DefinitionChange>,
 }
 
-pub(super) fn submit<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn submit(
+    ctx: &mut ApplyContext<'_>,
     principal: &str,
     (spec, policy): (&TaskSpec, &Policy),
     first: NextRun,
@@ -41,7 +41,7 @@ pub(super) fn submit<V: View>(
     ctx.require_task_quota(&spec.namespace)?;
     let keeps_name = spec.name.is_some() && policy.if_exists.is_none();
     if keeps_name && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
-        let (kept, most) = (ctx.meta.named_ended_tasks, Config::read(&*ctx.staged)?.ended_tasks_max());
+        let (kept, most) = (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
         if kept >= most {
             let problem = format!(
                 "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, raise the setting, or omit the name"
@@ -71,8 +71,8 @@ pub(super) fn submit<V: View>(
 }
 
 /// Moves a task into the waiting queue, or creates its run if it is due now. The caller writes `status`.
-pub(super) fn queue_task<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn queue_task(
+    ctx: &mut ApplyContext<'_>,
     id: TaskId,
     status: &mut TaskStatus,
     schedule: &Schedule,
@@ -125,7 +125,7 @@ pub(super) fn task_reply(id: TaskId, name: Option<String>, status: &TaskStatus) 
     }
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Appends an operation to the spool.
     pub(super) fn spool(&mut self, principal: &str, action: SpoolAction) {
         let op = crate::command::SpoolOp {

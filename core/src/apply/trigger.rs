@@ -7,11 +7,10 @@ use crate::error::Rejection;
 use crate::ids::{RequestKey, TaskId, TaskRef};
 use crate::reason::StopReason;
 use crate::run::RunOrigin;
-use crate::tables::View;
 use crate::task::{TaskState, TaskStatus};
 
-pub(super) fn trigger<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn trigger(
+    ctx: &mut ApplyContext<'_>,
     item: &CommandWithOrigin,
     task: &TaskRef,
     params: &[(String, String)],
@@ -27,8 +26,8 @@ pub(super) fn trigger<V: View>(
     trigger_now(ctx, id, params, item.request.clone())
 }
 
-pub(super) fn trigger_now<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn trigger_now(
+    ctx: &mut ApplyContext<'_>,
     id: TaskId,
     params: &[(String, String)],
     request: Option<RequestKey>,

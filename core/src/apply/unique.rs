@@ -15,14 +15,14 @@ use crate::ids::{RunId, TaskId, TaskRef};
 use crate::run::WaitReason::{Delayed, Successor};
 use crate::run::{Run, RunState};
 use crate::session::NODE_QUEUE;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{IfExists, NextRun, Policy, Task, TaskSpec, TaskState, TaskStatus, with_param_defaults};
 
 fn unique_tasks_key(spec: &TaskSpec) -> Key<'_> {
     Key::UniqueTasks(&spec.namespace, spec.name.as_deref().unwrap_or_default())
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Gives a new task its name. Returns a reply instead if a waiting task stands for the new one.
     pub(super) fn claim_name(
         &mut self,

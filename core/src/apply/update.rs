@@ -13,12 +13,12 @@ use crate::limits;
 use crate::run::RunState;
 use crate::run::WaitReason::{Blocked, Ready};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 use std::collections::BTreeSet;
 
-pub(super) fn update<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn update(
+    ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     generation: u64,
     (spec, policy): (&TaskSpec, &Policy),
@@ -88,8 +88,8 @@ pub(super) fn update<V: View>(
     Ok(reply)
 }
 
-fn check_update<V: View>(
-    ctx: &ApplyContext<'_, V>,
+fn check_update(
+    ctx: &ApplyContext<'_>,
     id: TaskId,
     status: &TaskStatus,
     stored: &Task,
@@ -130,8 +130,8 @@ fn check_update<V: View>(
 }
 
 /// Returns the parents and the required ending of the new schedule, if the schedule changes.
-fn resolve_new_parents<V: View>(
-    ctx: &ApplyContext<'_, V>,
+fn resolve_new_parents(
+    ctx: &ApplyContext<'_>,
     id: TaskId,
     status: &TaskStatus,
     spec: &TaskSpec,
@@ -151,7 +151,7 @@ fn resolve_new_parents<V: View>(
 }
 
 /// Updates the index of names and labels.
-fn update_name_and_label_indexes<V: View>(ctx: &mut ApplyContext<'_, V>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
+fn update_name_and_label_indexes(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
     if old.name != new.name {
         if let Some(name) = &old.name {
             ctx.delete(&Key::Name(&old.namespace, name));
@@ -171,11 +171,7 @@ fn update_name_and_label_indexes<V: View>(ctx: &mut ApplyContext<'_, V>, id: Tas
 }
 
 /// Requeues waiting runs according to the new policies and queue. [`limits::LIVE_RUNS_MAX`] limits their number.
-fn requeue_waiting_runs<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    task: TaskId,
-    status: &TaskStatus,
-) -> Result<(), StorageFault> {
+fn requeue_waiting_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
     for number in status.live.iter().chain(&status.deferred) {
         let id = RunId::new(task, *number);
         let Some(old) = ctx.find_run(id)? else {
@@ -197,11 +193,7 @@ fn requeue_waiting_runs<V: View>(
 }
 
 /// Rejects an update after which tasks would wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
-fn reject_dependency_cycle<V: View>(
-    ctx: &ApplyContext<'_, V>,
-    id: TaskId,
-    wanted: &TaskStatus,
-) -> Result<(), HandlerError> {
+fn reject_dependency_cycle(ctx: &ApplyContext<'_>, id: TaskId, wanted: &TaskStatus) -> Result<(), HandlerError> {
     let refuse = |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
     let mut open: Vec<TaskId> = wanted.waits_for.clone();

@@ -4,13 +4,12 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
-use crate::tables::View;
 
 /// Raises the feature level, or records since when all members support the next one.
 ///
 /// A level that this release does not know still changes the state, and the next entry then stops this node: the others have the newer
 /// release, and continue.
-pub(super) fn upgrade<V: View>(ctx: &mut ApplyContext<'_, V>, level: u32, now: bool) -> Result<Reply, HandlerError> {
+pub(super) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
         return Err(Rejection::wrong_state(
             "the cluster",
@@ -32,8 +31,8 @@ pub(super) fn upgrade<V: View>(ctx: &mut ApplyContext<'_, V>, level: u32, now: b
 }
 
 /// Shuts the scheduler down for the operator of a restored cluster, who starts it when the old one is gone.
-pub(super) fn mark_restored<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn mark_restored(
+    ctx: &mut ApplyContext<'_>,
     message: &str,
     skipped_ids: u64,
 ) -> Result<Reply, HandlerError> {

@@ -7,12 +7,12 @@ use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
 use crate::session::{AbsentWorker, DrainedWorker};
-use crate::tables::{Key, View, keys};
+use crate::tables::{Key, keys};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.
-pub(super) fn drain<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn drain(
+    ctx: &mut ApplyContext<'_>,
     principal: &str,
     worker: &str,
     note: &str,
@@ -21,7 +21,7 @@ pub(super) fn drain<V: View>(
         return Ok(Reply::Done);
     }
     require_worker(ctx, worker)?;
-    let drained = keys::Drained::prefix().scan(&*ctx.staged, limits::DRAINED_WORKERS_MAX)?;
+    let drained = keys::Drained::prefix().scan(&ctx.staged, limits::DRAINED_WORKERS_MAX)?;
     if drained.len() >= limits::DRAINED_WORKERS_MAX {
         return Err(Rejection::invalid(
             "worker",
@@ -46,7 +46,7 @@ pub(super) fn drain<V: View>(
 }
 
 /// Ends a drain. It also applies to another worker that takes the name.
-pub(super) fn undrain<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Result<Reply, HandlerError> {
+pub(super) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
     if !is_drained(ctx, worker)? {
         require_worker(ctx, worker)?;
         return Ok(Reply::Done);
@@ -58,7 +58,7 @@ pub(super) fn undrain<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> R
 }
 
 /// Forgets an absent worker, so that its waiting children are skipped and it gets no others. A drain of its name stays.
-pub(super) fn forget<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Result<Reply, HandlerError> {
+pub(super) fn forget(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
     require_worker(ctx, worker)?;
     if find_absent(ctx, worker)?.is_none() {
         let expected = "only a worker that is GONE can be forgotten; stop it first";
@@ -69,25 +69,19 @@ pub(super) fn forget<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Re
     Ok(Reply::Done)
 }
 
-pub(super) fn find_absent<V: View>(
-    ctx: &ApplyContext<'_, V>,
-    worker: &str,
-) -> Result<Option<AbsentWorker>, StorageFault> {
+pub(super) fn find_absent(ctx: &ApplyContext<'_>, worker: &str) -> Result<Option<AbsentWorker>, StorageFault> {
     ctx.get(&Key::Absent(worker))
 }
 
 /// Remembers a worker whose session has ended. If its token has left too many, the one that has been absent longest is forgotten.
-pub(super) fn remember_absent<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    absent: &AbsentWorker,
-) -> Result<(), StorageFault> {
+pub(super) fn remember_absent(ctx: &mut ApplyContext<'_>, absent: &AbsentWorker) -> Result<(), StorageFault> {
     let worker = &absent.session.worker;
     ctx.put(&Key::Absent(worker), absent);
     let Principal::Token(token) = absent.session.principal else {
         return Ok(());
     };
     ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
-    let names = keys::AbsentOfToken::with(token).scan(&*ctx.staged, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
+    let names = keys::AbsentOfToken::with(token).scan(&ctx.staged, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
     if let Some((key, _)) = names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX) {
         let (_, _, oldest) = keys::AbsentOfToken::parts(key)?;
         delete_absent(ctx, oldest)?;
@@ -97,7 +91,7 @@ pub(super) fn remember_absent<V: View>(
 }
 
 /// Deletes what is remembered of a worker, if anything. The caller updates its children.
-pub(super) fn delete_absent<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str) -> Result<(), StorageFault> {
+pub(super) fn delete_absent(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<(), StorageFault> {
     let Some(absent) = find_absent(ctx, worker)? else {
         return Ok(());
     };
@@ -109,12 +103,12 @@ pub(super) fn delete_absent<V: View>(ctx: &mut ApplyContext<'_, V>, worker: &str
 }
 
 /// Whether an operator has drained the worker.
-pub(super) fn is_drained<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<bool, StorageFault> {
+pub(super) fn is_drained(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFault> {
     Ok(ctx.get::<DrainedWorker>(&Key::Drained(worker))?.is_some())
 }
 
 /// Rejects unknown worker names, which are usually typing errors.
-fn require_worker<V: View>(ctx: &ApplyContext<'_, V>, worker: &str) -> Result<(), HandlerError> {
+fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerError> {
     match ctx.get::<SessionId>(&Key::Worker(worker))? {
         Some(_) => Ok(()),
         None if find_absent(ctx, worker)?.is_some() => Ok(()),

@@ -27,6 +27,7 @@ use crate::limits::{BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOI
 use crate::minute::MinuteTotals;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
+use std::ops::Deref;
 
 /// Defines the tables, with their names on disk.
 macro_rules! tables {
@@ -129,19 +130,8 @@ pub trait View {
     fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault>;
 }
 
-impl<V: View + ?Sized> View for &V {
-    fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
-        (**self).get(table, key)
-    }
-    fn scan(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
-        (**self).scan(table, from, to, limit)
-    }
-    fn scan_back(&self, table: Table, from: &[u8], to: &[u8], limit: usize) -> Result<Vec<Pair>, StorageFault> {
-        (**self).scan_back(table, from, to, limit)
-    }
-}
-
-impl<V: View + ?Sized> View for Box<V> {
+/// A reference or a smart pointer to a view is a view.
+impl<P: Deref<Target: View>> View for P {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         (**self).get(table, key)
     }

@@ -53,8 +53,7 @@ pub type Changes = Vec<Change>;
 /// A view with staged changes on top.
 ///
 /// Deleting a range also deletes the staged keys inside it, so that all range deletions can be written before all other changes.
-pub struct StagedView<V> {
-    base: V,
+pub struct StagedView<V: ?Sized> {
     writes: [Writes; Table::ALL.len()],
     ranges: Vec<(Table, Vec<u8>, Vec<u8>)>,
     /// Hash of the changes of the current entry, in order. Unlike the changes in a batch, they do not depend on which entries share it.
@@ -63,14 +62,11 @@ pub struct StagedView<V> {
     kept: (u64, usize),
     /// Number of changes of the current entry, including those that were undone. A large record counts as several.
     changes: usize,
+    /// The last field, so that `apply` can borrow any staged view as `StagedView<dyn View>`.
+    base: V,
 }
 
-impl<V: View> StagedView<V> {
-    /// Returns a view without staged changes.
-    pub fn new(base: V) -> Self {
-        Self { base, writes: Default::default(), ranges: Vec::new(), written: 0, kept: (0, 0), changes: 0 }
-    }
-
+impl<V: View + ?Sized> StagedView<V> {
     /// Begins an entry: [`written`](Self::changes_hash) and [`changes`](Self::change_count) cover the changes from here on.
     pub(crate) fn begin_entry(&mut self) {
         (self.written, self.changes) = (0, 0);
@@ -139,21 +135,6 @@ impl<V: View> StagedView<V> {
         self.ranges.truncate(self.kept.1);
     }
 
-    /// Returns the staged changes, range deletions first. Of several changes of a key, the last one counts.
-    pub fn into_changes(self) -> Changes {
-        let mut changes = Vec::with_capacity(self.ranges.len() + self.writes.iter().map(Writes::len).sum::<usize>());
-        for (table, from, to) in self.ranges {
-            changes.push(Change::DeleteRange { table, from, to });
-        }
-        for (table, writes) in Table::ALL.into_iter().zip(self.writes) {
-            changes.extend(writes.finish().map(|(key, value)| match value {
-                Some(value) => Change::Put { table, key, value },
-                None => Change::Delete { table, key },
-            }));
-        }
-        changes
-    }
-
     fn in_deleted_range(&self, table: Table, key: &[u8]) -> bool {
         self.ranges.iter().any(|(t, from, to)| *t == table && key >= from.as_slice() && key < to.as_slice())
     }
@@ -217,7 +198,29 @@ impl<V: View> StagedView<V> {
     }
 }
 
-impl<V: View> View for StagedView<V> {
+impl<V> StagedView<V> {
+    /// Returns a view without staged changes.
+    pub fn new(base: V) -> Self {
+        Self { base, writes: Default::default(), ranges: Vec::new(), written: 0, kept: (0, 0), changes: 0 }
+    }
+
+    /// Returns the staged changes, range deletions first. Of several changes of a key, the last one counts.
+    pub fn into_changes(self) -> Changes {
+        let mut changes = Vec::with_capacity(self.ranges.len() + self.writes.iter().map(Writes::len).sum::<usize>());
+        for (table, from, to) in self.ranges {
+            changes.push(Change::DeleteRange { table, from, to });
+        }
+        for (table, writes) in Table::ALL.into_iter().zip(self.writes) {
+            changes.extend(writes.finish().map(|(key, value)| match value {
+                Some(value) => Change::Put { table, key, value },
+                None => Change::Delete { table, key },
+            }));
+        }
+        changes
+    }
+}
+
+impl<V: View + ?Sized> View for StagedView<V> {
     fn get(&self, table: Table, key: &[u8]) -> Result<Option<Vec<u8>>, StorageFault> {
         if let Some((_, staged)) = self.writes[table as usize].get(key) {
             return Ok(staged.clone());

@@ -5,10 +5,10 @@ use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
 use crate::limits;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 
-pub(super) fn add<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn add(
+    ctx: &mut ApplyContext<'_>,
     fingerprint: [u8; 16],
     alone: bool,
     revoke_tokens: bool,

@@ -5,12 +5,8 @@ use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::call::Call;
 use crate::command::Reply;
 use crate::limits;
-use crate::tables::View;
 
-pub(super) fn record_refusals<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    refusals: &[Refusal],
-) -> Result<Reply, HandlerError> {
+pub(super) fn record_refusals(ctx: &mut ApplyContext<'_>, refusals: &[Refusal]) -> Result<Reply, HandlerError> {
     // A report has a limited number of distinct callers, and one more line for each call.
     let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + Call::ALL.len();
     for refusal in refusals.iter().take(most) {

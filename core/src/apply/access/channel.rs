@@ -10,18 +10,18 @@ use crate::error::Rejection;
 use crate::limits::{CHANNELS_MAX, NAMESPACES_MAX};
 use crate::problem::{ProblemId, ProblemKind};
 use crate::report::Incident;
-use crate::tables::{Key, View, keys};
+use crate::tables::{Key, keys};
 use crate::task::{NotifyRule, NotifyTarget, Policy};
 use crate::text::closest_match;
 
-pub(super) fn set<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn set(
+    ctx: &mut ApplyContext<'_>,
     (name, format, destination): (&str, Format, &str),
     version: u64,
     address: &EncryptedValue,
 ) -> Result<Reply, HandlerError> {
     check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
-    let all = Channel::read_all(&*ctx.staged)?;
+    let all = Channel::read_all(&ctx.staged)?;
     if all.len() >= CHANNELS_MAX && all.iter().all(|channel| channel.name != name) {
         return Err(
             Rejection::invalid("name", format!("there are {CHANNELS_MAX} channels, which is the maximum")).into()
@@ -34,16 +34,16 @@ pub(super) fn set<V: View>(
 }
 
 /// Deletes a channel, unless it is a default. Tasks that name it fall back to the defaults.
-pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<Reply, HandlerError> {
+pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
     check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
     let what = format!("channel {name:?}");
-    if Channel::read(&*ctx.staged, name)?.is_none() {
+    if Channel::read(&ctx.staged, name)?.is_none() {
         return Err(Rejection::not_found(what).into());
     }
-    if Config::read(&*ctx.staged)?.default_channels().iter().any(|used| used == name) {
+    if Config::read(&ctx.staged)?.default_channels().iter().any(|used| used == name) {
         return Err(Rejection::wrong_state(what, "a default of the cluster", "change the setting notify first").into());
     }
-    for (key, namespace) in keys::Namespace::prefix().records::<Namespace>(&*ctx.staged, NAMESPACES_MAX as usize)? {
+    for (key, namespace) in keys::Namespace::prefix().records::<Namespace>(&ctx.staged, NAMESPACES_MAX as usize)? {
         if namespace.rules.notify.iter().any(|used| used == name) {
             let state = format!("a default of namespace {:?}", keys::Namespace::decode(&key).unwrap_or_default());
             return Err(Rejection::wrong_state(what, state, "change its rule notify first").into());
@@ -54,13 +54,13 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
     secret::remove(ctx, ADDRESS_NAMESPACE, name)
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     /// Returns the channel that a field names, or rejects the field.
     pub(in crate::apply) fn require_channel(&self, field: &str, name: &str) -> Result<Channel, HandlerError> {
-        if let Some(channel) = Channel::read(&*self.staged, name)? {
+        if let Some(channel) = Channel::read(&self.staged, name)? {
             return Ok(channel);
         }
-        let all = Channel::read_all(&*self.staged)?;
+        let all = Channel::read_all(&self.staged)?;
         let names: Vec<&str> = all.iter().map(|channel| channel.name.as_str()).collect();
         let advice = match closest_match(name, &names) {
             Some(meant) => format!("did you mean {meant:?}?"),

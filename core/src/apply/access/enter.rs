@@ -3,10 +3,9 @@
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::ids::NodeId;
-use crate::tables::View;
 
 /// The node is only named in the audit log: it becomes a member later, with the key.
-pub(super) fn enroll_node<V: View>(ctx: &mut ApplyContext<'_, V>, _node: NodeId) -> Result<Reply, HandlerError> {
+pub(super) fn enroll_node(ctx: &mut ApplyContext<'_>, _node: NodeId) -> Result<Reply, HandlerError> {
     ctx.redeem_token()?;
     Ok(Reply::Done)
 }

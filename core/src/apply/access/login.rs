@@ -2,10 +2,9 @@
 
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
-use crate::tables::View;
 
-pub(super) fn login<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn login(
+    ctx: &mut ApplyContext<'_>,
     hash: [u8; 32],
     lifetime_ms: Option<u64>,
 ) -> Result<Reply, HandlerError> {

@@ -21,10 +21,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, Table, View, keys};
 
-pub(super) fn apply_change<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    change: &AccessChange,
-) -> Result<Reply, HandlerError> {
+pub(super) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) -> Result<Reply, HandlerError> {
     let reply = match change {
         AccessChange::CreateToken(token) => create_token::create(ctx, token),
         AccessChange::RevokeToken { id } => revoke_token::revoke(ctx, *id),
@@ -77,7 +74,7 @@ pub(super) fn apply_change<V: View>(
     Ok(reply)
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     fn access_token(&self, id: u64) -> Result<Option<AccessToken>, StorageFault> {
         self.get(&Key::AccessToken(id))
     }

@@ -4,12 +4,12 @@ use crate::access::{Namespace, NamespaceRules};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::task::TaskStatus;
 use crate::{limits, validate};
 
-pub(super) fn set<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn set(
+    ctx: &mut ApplyContext<'_>,
     name: &str,
     rules: &NamespaceRules,
     generation: Option<u64>,
@@ -38,7 +38,7 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<Reply, HandlerError> {
+pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
     let key = Key::Namespace(name);
     if ctx.get::<Namespace>(&key)?.is_none() {
         return Err(Rejection::not_found(format!("the record of namespace {name:?}")).into());
@@ -48,7 +48,7 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
     Ok(Reply::Done)
 }
 
-impl<V: View> ApplyContext<'_, V> {
+impl ApplyContext<'_> {
     fn quota_task_count(&self, namespace: &str) -> Result<u64, StorageFault> {
         Ok(self.get(&Key::TaskCount(namespace))?.unwrap_or(0))
     }
@@ -58,7 +58,7 @@ impl<V: View> ApplyContext<'_, V> {
         if self.meta.namespaces == 0 {
             return Ok(());
         }
-        let most = NamespaceRules::read(&*self.staged, namespace)?.tasks_max;
+        let most = NamespaceRules::read(&self.staged, namespace)?.tasks_max;
         match most {
             Some(most) if self.quota_task_count(namespace)? >= most => Err(Rejection::overloaded(
                 format!(

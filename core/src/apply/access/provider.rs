@@ -11,8 +11,8 @@ use crate::error::{Rejection, StorageFault};
 use crate::tables::{Key, Table, View, decode_trailing_number, keys};
 use crate::{limits, validate};
 
-pub(super) fn set<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn set(
+    ctx: &mut ApplyContext<'_>,
     name: &str,
     new: &Provider,
     secret: Option<&EncryptedValue>,
@@ -22,7 +22,7 @@ pub(super) fn set<V: View>(
     let old: Provider = ctx.get(&Key::Provider(name))?.unwrap_or_default();
     require_generation(name, &old, new.generation.wrapping_sub(1))?;
     let most = limits::PROVIDERS_MAX;
-    if old.generation == 0 && keys::Provider::prefix().scan(&*ctx.staged, most)?.len() >= most {
+    if old.generation == 0 && keys::Provider::prefix().scan(&ctx.staged, most)?.len() >= most {
         return Err(Rejection::invalid("name", format!("there are {most} providers, which is the maximum")).into());
     }
     let is_same_client = old.is_same_client(new);
@@ -53,7 +53,7 @@ pub(super) fn set<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<Reply, HandlerError> {
+pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
     find(ctx, name)?;
     ctx.delete(&Key::Provider(name));
     delete_secret(ctx, name)?;
@@ -62,8 +62,8 @@ pub(super) fn delete<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Resu
 }
 
 /// Creates the token of a person. The node that proposes this has checked the ID token against this generation of the provider.
-pub(super) fn sign_on<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn sign_on(
+    ctx: &mut ApplyContext<'_>,
     (person, name): (&Person, &str),
     generation: u64,
     hash: [u8; 32],
@@ -92,7 +92,7 @@ pub(super) fn sign_on<V: View>(
 }
 
 /// Revokes the oldest tokens of a person, so that there is room for one more.
-fn make_room_for_token<V: View>(ctx: &mut ApplyContext<'_, V>, person: &Person) -> Result<(), StorageFault> {
+fn make_room_for_token(ctx: &mut ApplyContext<'_>, person: &Person) -> Result<(), StorageFault> {
     let ids = token_ids(ctx, &person.provider, Some(&person.subject))?;
     for id in ids.into_iter().rev().skip(limits::PERSON_TOKENS_MAX - 1) {
         if let Some(token) = ctx.access_token(id)? {
@@ -103,8 +103,8 @@ fn make_room_for_token<V: View>(ctx: &mut ApplyContext<'_, V>, person: &Person) 
 }
 
 /// Reads all tokens of a provider. That is bounded by the limit on tokens, and only the rare change of an admin does it.
-fn revoke_tokens<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+fn revoke_tokens(
+    ctx: &mut ApplyContext<'_>,
     provider: &str,
     is_affected: impl Fn(&Person) -> bool,
 ) -> Result<(), StorageFault> {
@@ -118,17 +118,13 @@ fn revoke_tokens<V: View>(
     Ok(())
 }
 
-fn token_ids<V: View>(
-    ctx: &ApplyContext<'_, V>,
-    provider: &str,
-    subject: Option<&str>,
-) -> Result<Vec<u64>, StorageFault> {
+fn token_ids(ctx: &ApplyContext<'_>, provider: &str, subject: Option<&str>) -> Result<Vec<u64>, StorageFault> {
     let (from, to) = keys::PersonToken::with(provider).matching(subject);
     let keys = ctx.staged.scan(Table::Access, &from, &to, limits::ACCESS_TOKENS_MAX as usize)?;
     Ok(keys.iter().filter_map(|(key, _)| decode_trailing_number(key)).collect())
 }
 
-fn find<V: View>(ctx: &ApplyContext<'_, V>, name: &str) -> Result<Provider, HandlerError> {
+fn find(ctx: &ApplyContext<'_>, name: &str) -> Result<Provider, HandlerError> {
     validate::validate_name("name", name)?;
     let found = ctx.get(&Key::Provider(name))?;
     found.ok_or_else(|| Rejection::not_found(format!("provider {name:?}")).into())
@@ -141,7 +137,7 @@ fn require_generation(name: &str, provider: &Provider, expected: u64) -> Result<
     Err(Rejection::Changed { what: format!("provider {name:?}"), expected, actual: provider.generation })
 }
 
-fn delete_secret<V: View>(ctx: &mut ApplyContext<'_, V>, name: &str) -> Result<(), StorageFault> {
+fn delete_secret(ctx: &mut ApplyContext<'_>, name: &str) -> Result<(), StorageFault> {
     let key = Key::Secret(Provider::SECRET_NAMESPACE, name);
     if ctx.get::<Secret>(&key)?.is_some() {
         ctx.delete(&key);

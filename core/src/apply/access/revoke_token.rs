@@ -4,9 +4,9 @@ use crate::access::Principal;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
-use crate::tables::{Table, View, keys};
+use crate::tables::{Table, keys};
 
-pub(super) fn revoke<V: View>(ctx: &mut ApplyContext<'_, V>, id: u64) -> Result<Reply, HandlerError> {
+pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, HandlerError> {
     let Some(token) = ctx.access_token(id)? else {
         return Err(Rejection::not_found(format!("token {id}")).into());
     };
@@ -15,7 +15,7 @@ pub(super) fn revoke<V: View>(ctx: &mut ApplyContext<'_, V>, id: u64) -> Result<
 }
 
 /// Revokes all tokens except the caller's own. The work does not grow with their number.
-pub(super) fn revoke_all_others<V: View>(ctx: &mut ApplyContext<'_, V>) -> Result<(), StorageFault> {
+pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
     let own = match ctx.caller.principal {
         Principal::Token(id) => ctx.access_token(id)?.map(|token| (id, token)),
         Principal::Leader | Principal::Key { .. } => None,

@@ -4,10 +4,10 @@ use super::secret::{check_size, secret_not_found, version_conflict};
 use crate::access::{EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 
-pub(super) fn reencrypt_secret<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn reencrypt_secret(
+    ctx: &mut ApplyContext<'_>,
     (namespace, name): (&str, &str),
     version: u64,
     value: &EncryptedValue,

@@ -4,11 +4,11 @@ use crate::access::{AllowList, EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
-use crate::tables::{Key, View, keys};
+use crate::tables::{Key, keys};
 use crate::{limits, validate};
 
-pub(super) fn set<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn set(
+    ctx: &mut ApplyContext<'_>,
     (namespace, name): (&str, &str),
     version: u64,
     value: &EncryptedValue,
@@ -21,8 +21,8 @@ pub(super) fn set<V: View>(
 }
 
 /// Sets a secret, also in a namespace that the cluster reserves for itself.
-pub(super) fn store<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
+pub(super) fn store(
+    ctx: &mut ApplyContext<'_>,
     (namespace, name): (&str, &str),
     version: u64,
     value: &EncryptedValue,
@@ -38,7 +38,7 @@ pub(super) fn store<V: View>(
     }
     if old.is_none() {
         let most = limits::SECRETS_MAX;
-        let in_namespace = keys::Secret::with(namespace).scan(&*ctx.staged, most)?.len();
+        let in_namespace = keys::Secret::with(namespace).scan(&ctx.staged, most)?.len();
         if in_namespace >= most || ctx.meta.secrets >= limits::SECRETS_TOTAL_MAX {
             let problem = "there are too many secrets; delete those that are no longer needed".to_owned();
             return Err(Rejection::invalid("name", problem).into());
@@ -51,21 +51,13 @@ pub(super) fn store<V: View>(
     Ok(Reply::Done)
 }
 
-pub(super) fn delete<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    namespace: &str,
-    name: &str,
-) -> Result<Reply, HandlerError> {
+pub(super) fn delete(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
     validate::validate_name("namespace", namespace)?;
     remove(ctx, namespace, name)
 }
 
 /// Deletes a secret, also in a namespace that the cluster reserves for itself.
-pub(super) fn remove<V: View>(
-    ctx: &mut ApplyContext<'_, V>,
-    namespace: &str,
-    name: &str,
-) -> Result<Reply, HandlerError> {
+pub(super) fn remove(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
     let key = Key::Secret(namespace, name);
     if ctx.get::<Secret>(&key)?.is_none() {
         return Err(secret_not_found(namespace, name));

@@ -4,12 +4,12 @@ use crate::access::AccessToken;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::limits;
-use crate::tables::{Key, View};
+use crate::tables::Key;
 use crate::time::Timestamp;
 
 const DAY_MS: i64 = 86_400_000;
 
-pub(super) fn record_token_use<V: View>(ctx: &mut ApplyContext<'_, V>, ids: &[u64]) -> Result<Reply, HandlerError> {
+pub(super) fn record_token_use(ctx: &mut ApplyContext<'_>, ids: &[u64]) -> Result<Reply, HandlerError> {
     let now = ctx.now().as_millis();
     let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));
     for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
