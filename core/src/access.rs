@@ -127,18 +127,16 @@ impl Access {
             }
             Principal::Token(id) => {
                 let token: Option<AccessToken> = read_record(view, &Key::AccessToken(id))?;
-                let is_expired = match &token {
-                    Some(token) if token.expires_at.is_some() => token.is_expired(now()?),
-                    _ => false,
-                };
                 Ok(match token {
                     None => Err(unauthenticated_error(format!(
                         "token {id} was revoked, or expired long ago; ask an admin for a new one"
                     ))),
-                    Some(token) if is_expired => Err(unauthenticated_error(format!(
-                        "token {id} ({}) has expired; ask an admin for a new one",
-                        token.name
-                    ))),
+                    Some(token) if token.expires_at.is_some() && token.is_expired(now()?) => {
+                        Err(unauthenticated_error(format!(
+                            "token {id} ({}) has expired; ask an admin for a new one",
+                            token.name
+                        )))
+                    }
                     Some(token) => Ok(Self {
                         principal,
                         name: token.name,

@@ -20,7 +20,8 @@ pub const NO_CHANNEL: &str = "none";
 const NAME_BYTES_MAX: usize = 64;
 
 /// The form of the messages that a receiver understands.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Format {
     /// JSON for programs, with the headers of Standard Webhooks.
     Webhook,
@@ -55,16 +56,7 @@ impl Format {
 
     /// Returns the word used by API and command line.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Webhook => "webhook",
-            Self::Slack => "slack",
-            Self::Discord => "discord",
-            Self::Teams => "teams",
-            Self::Ntfy => "ntfy",
-            Self::PagerDuty => "pagerduty",
-            Self::Alertmanager => "alertmanager",
-            Self::Mail => "mail",
-        }
+        self.into()
     }
 
     /// Whether the receiver keeps incidents, which open and close. It has no use for the end of a run.

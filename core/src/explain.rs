@@ -7,6 +7,7 @@ use crate::error::StorageFault;
 use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, TaskId};
 use crate::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent};
+use crate::needs::read_task;
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::rate::StartLog;
 use crate::reason::RunReason;
@@ -81,9 +82,7 @@ pub fn explain_task(
     id: TaskId,
     ahead: &NextOccurrenceFacts,
 ) -> Result<Option<Vec<String>>, StorageFault> {
-    let task: Option<Task> = read_record(view, &Key::Task(id))?;
-    let status: Option<TaskStatus> = read_record(view, &Key::Status(id))?;
-    let Some((task, status)) = task.zip(status) else {
+    let Some((task, status)) = read_task(view, id)? else {
         return Ok(None);
     };
     let name = task.spec.name.as_ref().map(|name| format!(" {name:?}")).unwrap_or_default();
@@ -135,7 +134,7 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
     }
     let meta = SchedulerMetadata::read(view)?;
     if let Some(message) = &meta.shutdown {
-        let why = if message.is_empty() { String::new() } else { format!(" ({message})") };
+        let why = in_parentheses(message);
         lines.push(format!("The scheduler is shut down{why}. No new runs start until `schedcli start`."));
     }
     if status.state == TaskState::Spooled {
@@ -146,7 +145,7 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
             Some(until) => format!("at {until}"),
             None => "with `schedcli resume`".to_owned(),
         };
-        let note = if pause.note.is_empty() { String::new() } else { format!(" ({})", pause.note) };
+        let note = in_parentheses(&pause.note);
         lines.push(format!("It has been paused since {}{note} and resumes {until}.", pause.since));
         if !status.live.is_empty() {
             lines.push("Attempts that are with a worker continue. No other starts before then.".to_owned());
@@ -343,10 +342,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
     };
     let state = run.state.as_str();
     let mut lines = vec![format!("Run {id}, {origin} {}, is {state}.", run.scheduled_at)];
-    let because = |text: &str| {
-        if text.is_empty() { String::new() } else { format!(" ({text})") }
-    };
-    let reason = because(&run.reason.to_string());
+    let reason = in_parentheses(&run.reason.to_string());
     match run.state {
         RunState::Pending(Ready) if run.is_parent() => {
             lines.push("It is about to get a child on each worker.".to_owned())
@@ -358,7 +354,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Pending(Absent { until }) => {
             let why = find_worker_absence(view, &run)?.map(|absence| absence.to_string());
-            lines.push(format!("It waits for its worker until {until}{}.", because(&why.unwrap_or_default())));
+            lines.push(format!("It waits for its worker until {until}{}.", in_parentheses(&why.unwrap_or_default())));
         }
         RunState::Pending(Ready) => {
             lines.push(format!("It waits for a worker{}{reason}.", explain_ready_run(view, &run)?))
@@ -556,6 +552,11 @@ fn join_names(names: &[&str]) -> String {
     let more = names.len().saturating_sub(NAMED_WORKERS_MAX);
     let first = names[..names.len() - more].join(", ");
     if more > 0 { format!("{first} and {more} more") } else { first }
+}
+
+/// Returns a remark to append to a sentence, or an empty string if the remark is empty.
+fn in_parentheses(remark: &str) -> String {
+    if remark.is_empty() { String::new() } else { format!(" ({remark})") }
 }
 
 /// Returns a run's requirements for a worker, to follow the words "a worker": ` of queue images with gpu=yes`. Empty if any worker will do.

@@ -14,7 +14,7 @@ use crate::limits;
 use crate::outcomes::outcome_at;
 use crate::reason::{NeedProgress, NeedSummary};
 use crate::run::WaitReason::Needing;
-use crate::run::{Need, Run, RunOrigin, RunState};
+use crate::run::{Need, Run, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
 use crate::tables::{Key, View, decode_run, keys, read_record};
 use crate::task::{
@@ -142,7 +142,7 @@ pub fn plan_release(
     Ok((is_new || is_decided).then_some(Command::Release { run: id, generation, time_before_jitter, needed }))
 }
 
-fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, TaskStatus)>, StorageFault> {
+pub(crate) fn read_task(view: &impl View, id: TaskId) -> Result<Option<(Task, TaskStatus)>, StorageFault> {
     let task = read_record(view, &Key::Task(id))?;
     Ok(task.zip(read_record(view, &Key::Status(id))?))
 }
@@ -179,7 +179,7 @@ fn find_run(view: &impl View, need: &Need) -> Result<Option<Run>, StorageFault> 
     ids.sort_unstable();
     for id in ids.into_iter().rev() {
         let run = read_record::<Run>(view, &Key::Run(id))?;
-        if let Some(run) = run.filter(|run| !matches!(run.origin, RunOrigin::Manual(_))) {
+        if let Some(run) = run.filter(Run::has_occurrence) {
             return Ok(Some(run));
         }
     }

@@ -54,7 +54,8 @@ pub enum Event {
 }
 
 /// The stages of a problem that its receivers hear of.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Stage {
     /// It is new to the receiver.
     Opened,
@@ -67,11 +68,7 @@ pub enum Stage {
 impl Stage {
     /// Returns the word used by webhooks.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Stage::Opened => "opened",
-            Stage::Reminder => "reminder",
-            Stage::Closed => "closed",
-        }
+        self.into()
     }
 }
 

@@ -232,12 +232,14 @@ pub fn plan_backfill(
     to: Timestamp,
     now: Timestamp,
 ) -> Result<Vec<Timestamp>, Rejection> {
-    let invalid = |field: &str, problem: String| Rejection::Invalid { field: field.into(), problem };
     if to > now {
-        return Err(invalid("to", format!("{to} is after now, {now}; the schedule itself runs future occurrences")));
+        return Err(Rejection::invalid(
+            "to",
+            format!("{to} is after now, {now}; the schedule itself runs future occurrences"),
+        ));
     }
     if from > to {
-        return Err(invalid("from", format!("{from} is after the end of the range, {to}")));
+        return Err(Rejection::invalid("from", format!("{from} is after the end of the range, {to}")));
     }
     let mut times = Vec::new();
     let mut next = occurrences.next_allowed_by_calendars(from.plus_millis(-1));
@@ -248,21 +250,21 @@ pub fn plan_backfill(
                     let problem = format!(
                         "more than {BACKFILL_MAX} occurrences lie between {from} and {to}; give a shorter range"
                     );
-                    return Err(invalid("from", problem));
+                    return Err(Rejection::invalid("from", problem));
                 }
                 times.push(at);
                 next = occurrences.next_allowed_by_calendars(at);
             }
             NextOccurrence::GaveUp { searched_until } if searched_until < to => {
                 let problem = format!("the search reached its limit at {searched_until}; give a shorter range");
-                return Err(invalid("from", problem));
+                return Err(Rejection::invalid("from", problem));
             }
             _ => break,
         }
     }
     if times.is_empty() {
         let open = if occurrences.calendars().is_empty() { "" } else { " outside the task's calendars" };
-        return Err(invalid("from", format!("no occurrence lies between {from} and {to}{open}")));
+        return Err(Rejection::invalid("from", format!("no occurrence lies between {from} and {to}{open}")));
     }
     Ok(times)
 }
@@ -537,14 +539,11 @@ fn select_late_runs(
     };
     let mut runs: Vec<Timestamp> = Vec::new();
     let mut to = fresh_from;
-    while runs.len() < want as usize {
-        match due.latest_allowed_by_calendars_in(in_grace_from, to) {
-            Some(at) => {
-                runs.push(at);
-                to = at;
-            }
-            None => break,
-        }
+    while runs.len() < want as usize
+        && let Some(at) = due.latest_allowed_by_calendars_in(in_grace_from, to)
+    {
+        runs.push(at);
+        to = at;
     }
     runs.reverse();
     if want > 0 && runs.len() < want as usize {

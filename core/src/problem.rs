@@ -24,7 +24,8 @@ const GROWTH_REPORTS_MIN: u64 = 16;
 const GROWTH_INTERVAL_MS_MIN: i64 = HOUR_MS / 4;
 
 /// The kinds of problems, worst first. The numbers are part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum ProblemKind {
     /// An alarm: the scheduler itself needs an operator.
@@ -52,15 +53,7 @@ impl ProblemKind {
 
     /// Returns the word used by API, command line, metrics and messages.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Self::Cluster => "cluster",
-            Self::Undelivered => "undelivered",
-            Self::Failing => "failing",
-            Self::Waiting => "waiting",
-            Self::Missed => "missed",
-            Self::Slow => "slow",
-            Self::Queue => "queue",
-        }
+        self.into()
     }
 }
 

@@ -186,12 +186,12 @@ impl RunResult {
 
 /// Truncates a reason to the length that a record holds.
 pub fn truncate_reason(reason: &str) -> &str {
-    let end = (0..=limits::TEXT_BYTES_MAX.min(reason.len())).rev().find(|end| reason.is_char_boundary(*end));
-    &reason[..end.unwrap_or(0)]
+    &reason[..reason.floor_char_boundary(limits::TEXT_BYTES_MAX)]
 }
 
 /// An executor's verdict, which decides what happens next.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Verdict {
     /// Succeeded.
     Success,
@@ -227,6 +227,7 @@ pub enum Verdict {
         reason: String,
     },
     /// Failed in a way that another try cannot mend.
+    #[strum(serialize = "failure")]
     GiveUp {
         /// Explanation for operators.
         reason: String,
@@ -485,40 +486,23 @@ impl Run {
             return PARENT_CLASS;
         }
         let avoids = self.worker_to_avoid();
-        let is_default = self.namespace == DEFAULT_NAMESPACE;
-        if self.policy.placement.allows_any_worker()
-            && avoids.is_none()
-            && self.queue.is_none()
-            && is_default
-            && self.child.is_none()
-            && !self.origin.is_backfill()
-        {
-            return 0;
-        }
         let mut bytes = Vec::new();
-        for (tag, labels) in [(1, &self.policy.placement.require), (2, &self.policy.placement.prefer)] {
-            for (label, value) in labels {
-                bytes.push(tag);
-                bytes.extend(label.as_bytes());
-                bytes.push(0);
-                bytes.extend(value.as_bytes());
+        let mut add = |tag: u8, names: &[&str]| {
+            bytes.push(tag);
+            for name in names {
+                bytes.extend(name.as_bytes());
                 bytes.push(0);
             }
+        };
+        for (tag, labels) in [(1, &self.policy.placement.require), (2, &self.policy.placement.prefer)] {
+            for (label, value) in labels {
+                add(tag, &[label, value]);
+            }
         }
-        if let Some(worker) = avoids {
-            bytes.push(3);
-            bytes.extend(worker.as_bytes());
-            bytes.push(0);
-        }
-        if let Some(queue) = &self.queue {
-            bytes.push(4);
-            bytes.extend(queue.as_bytes());
-            bytes.push(0);
-        }
-        if let Some(worker) = self.required_worker() {
-            bytes.push(6);
-            bytes.extend(worker.as_bytes());
-            bytes.push(0);
+        for (tag, name) in [(3, avoids), (4, self.queue.as_deref()), (6, self.required_worker())] {
+            if let Some(name) = name {
+                add(tag, &[name]);
+            }
         }
         if self.origin.is_backfill() {
             bytes.push(7);
@@ -526,25 +510,17 @@ impl Run {
         if let Some(isolation) = self.isolation() {
             bytes.extend([8, isolation as u8]);
         }
-        if !is_default {
+        if self.namespace != DEFAULT_NAMESPACE {
             bytes.push(5);
             bytes.extend(self.namespace.as_bytes());
         }
-        identity_hash(&bytes).clamp(1, PARENT_CLASS - 1)
+        if bytes.is_empty() { 0 } else { identity_hash(&bytes).clamp(1, PARENT_CLASS - 1) }
     }
 }
 
 impl Verdict {
     /// Returns the verdict's name in ledger and log.
     pub fn as_str(&self) -> &'static str {
-        match self {
-            Verdict::Success => "success",
-            Verdict::Failure { .. } | Verdict::GiveUp { .. } => "failure",
-            Verdict::Snooze { .. } => "snooze",
-            Verdict::Cancelled => "cancelled",
-            Verdict::Abandoned { .. } => "abandoned",
-            Verdict::Lost { .. } => "lost",
-            Verdict::Unknown { .. } => "unknown",
-        }
+        self.into()
     }
 }

@@ -256,9 +256,11 @@ pub enum DeliveryGuarantee {
 }
 
 /// State of a task.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize, strum::IntoStaticStr, Default)]
+#[strum(serialize_all = "UPPERCASE")]
 pub enum TaskState {
     /// Accepted while the scheduler was shut down, or behind such operations; `Drain` moves it to the waiting queue.
+    #[default]
     Spooled,
     /// In the waiting queue, or only waiting to be triggered.
     Queued,
@@ -275,14 +277,7 @@ pub enum TaskState {
 impl TaskState {
     /// Returns the word used by API, command line and docs.
     pub fn as_str(self) -> &'static str {
-        match self {
-            TaskState::Spooled => "SPOOLED",
-            TaskState::Queued => "QUEUED",
-            TaskState::Running => "RUNNING",
-            TaskState::Failed => "FAILED",
-            TaskState::Finished => "FINISHED",
-            TaskState::Terminated => "TERMINATED",
-        }
+        self.into()
     }
 
     /// Whether nothing more happens to the task by itself.
@@ -292,13 +287,14 @@ impl TaskState {
 }
 
 /// How many occurrences a schedule can have by itself.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default)]
 pub enum ScheduleKind {
     /// At most one.
     OneShot,
     /// Any number.
     Periodic,
     /// None: only when triggered.
+    #[default]
     Manual,
     /// Any number: one after each run of another task.
     Chained,
@@ -321,11 +317,12 @@ impl ScheduleKind {
 }
 
 /// The next run time of a task, as the leader computed it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, Default)]
 pub enum NextRun {
     /// Due then.
     At(Timestamp),
     /// The schedule has no further occurrence, or never had one by itself (`manual`).
+    #[default]
     Never,
     /// The search reached its limit: this raises an alarm, and the search is repeated from `retry_at`. It never means "finished".
     GaveUp {
@@ -337,7 +334,7 @@ pub enum NextRun {
 }
 
 /// The part of a task that changes as it runs.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, Default)]
 pub struct TaskStatus {
     /// Current state.
     pub state: TaskState,

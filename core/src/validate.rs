@@ -42,12 +42,7 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
             ));
         }
     }
-    if spec.labels.len() > limits::LABELS_MAX {
-        return Err(Rejection::invalid(
-            "labels",
-            format!("{} given, at most {}", spec.labels.len(), limits::LABELS_MAX),
-        ));
-    }
+    validate_count("labels", spec.labels.len(), limits::LABELS_MAX)?;
     for (label, value) in &spec.labels {
         validate_name("labels", label)?;
         if !value.is_empty() {
@@ -129,10 +124,7 @@ fn validate_bounds(bounds: &Bounds, schedule: &Schedule) -> Result<(), Rejection
 }
 
 fn validate_calendar_names(calendars: &[String]) -> Result<(), Rejection> {
-    if calendars.len() > limits::TASK_CALENDARS_MAX {
-        let (given, most) = (calendars.len(), limits::TASK_CALENDARS_MAX);
-        return Err(Rejection::invalid("schedule.calendars", format!("{given} given, at most {most}")));
-    }
+    validate_count("schedule.calendars", calendars.len(), limits::TASK_CALENDARS_MAX)?;
     for (index, calendar) in calendars.iter().enumerate() {
         validate_name("schedule.calendars", calendar)?;
         if calendars[..index].contains(calendar) {
@@ -191,10 +183,7 @@ pub fn validate_calendar_source(source: &CalendarSource) -> Result<(), Rejection
         validate_name("tz", &source.zone)?;
     }
     for (field, texts) in [("only", &source.only), ("except", &source.except), ("open", &source.open)] {
-        if texts.len() > limits::CALENDAR_SOURCE_FILTERS_MAX {
-            let (given, most) = (texts.len(), limits::CALENDAR_SOURCE_FILTERS_MAX);
-            return Err(Rejection::invalid(field, format!("{given} given, at most {most}")));
-        }
+        validate_count(field, texts.len(), limits::CALENDAR_SOURCE_FILTERS_MAX)?;
         texts.iter().try_for_each(|text| validate_name(field, text))?;
     }
     Ok(())
@@ -232,17 +221,20 @@ pub fn validate_text(field: &str, text: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
+/// Checks the number of items in a list.
+pub(crate) fn validate_count(field: &str, given: usize, most: usize) -> Result<(), Rejection> {
+    if given > most {
+        return Err(Rejection::invalid(field, format!("{given} given, at most {most}")));
+    }
+    Ok(())
+}
+
 /// Checks the parameters of a trigger.
 ///
 /// # Errors
 /// Too many, too long, or names that are not valid in an environment.
 pub fn validate_trigger_params(params: &[(String, String)]) -> Result<(), Rejection> {
-    if params.len() > limits::TRIGGER_PARAMS_MAX {
-        return Err(Rejection::invalid(
-            "params",
-            format!("{} given, at most {}", params.len(), limits::TRIGGER_PARAMS_MAX),
-        ));
-    }
+    validate_count("params", params.len(), limits::TRIGGER_PARAMS_MAX)?;
     for (key, value) in params {
         if key.is_empty() || key.len() > 64 || !key.bytes().all(|b| b.is_ascii_alphanumeric() || b == b'_') {
             return Err(Rejection::invalid(

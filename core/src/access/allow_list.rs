@@ -75,13 +75,7 @@ impl fmt::Display for AllowList {
         match &self.0 {
             None => f.write_str("any"),
             Some(names) if names.is_empty() => f.write_str("none"),
-            Some(names) => {
-                for (index, name) in names.iter().enumerate() {
-                    let comma = if index == 0 { "" } else { ", " };
-                    write!(f, "{comma}{name}")?;
-                }
-                Ok(())
-            }
+            Some(names) => f.write_str(&Vec::from_iter(names.iter().cloned()).join(", ")),
         }
     }
 }

@@ -18,7 +18,8 @@ pub fn is_root(user: &str) -> bool {
 }
 
 /// What a task does, as far as the rules of its namespace concern it.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum ActionSummary<'a> {
     /// Starts a process.
     Command {
@@ -49,20 +50,6 @@ pub enum ActionSummary<'a> {
         /// Images of its containers.
         images: &'a [&'a str],
     },
-}
-
-impl ActionSummary<'_> {
-    fn kind(self) -> &'static str {
-        match self {
-            ActionSummary::Command { .. } => "command",
-            ActionSummary::Http { .. } => "http",
-            ActionSummary::Mail { .. } => "mail",
-            ActionSummary::Sample => "sample",
-            ActionSummary::Worker => "worker",
-            ActionSummary::Container { .. } => "container",
-            ActionSummary::Kubernetes { .. } => "kubernetes",
-        }
-    }
 }
 
 /// The rules of a namespace.
@@ -144,7 +131,7 @@ impl NamespaceRules {
     /// # Errors
     /// Names the rule, and what it allows.
     pub fn check(&self, namespace: &str, activity: ActionSummary<'_>) -> Result<(), Rejection> {
-        let kind = activity.kind();
+        let kind: &str = activity.into();
         if !self.actions.allows(kind) {
             return Err(denied_error(format_refusal("the action", kind, &self.actions)));
         }

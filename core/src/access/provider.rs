@@ -78,10 +78,7 @@ impl Provider {
         if !self.scopes.is_empty() {
             validate::validate_name("scopes", &self.scopes.join(" "))?;
         }
-        let most = limits::SIGN_ON_RULES_MAX;
-        if self.rules.len() > most {
-            return Err(Rejection::invalid("rules", format!("{} given, at most {most}", self.rules.len())));
-        }
+        validate::validate_count("rules", self.rules.len(), limits::SIGN_ON_RULES_MAX)?;
         self.rules.iter().try_for_each(SignOnRule::check)
     }
 }

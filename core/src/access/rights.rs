@@ -8,7 +8,8 @@ use std::str::FromStr;
 
 /// The role of a token. Each of viewer, runner, submitter, operator and admin includes the ones before it.
 /// The numbers are part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 pub enum Role {
     /// Reads tasks and runs, without the values of environments, headers, inputs and payloads, and without secret addresses.
     Viewer,
@@ -35,16 +36,7 @@ impl Role {
 
     /// Returns the role's name in API, command line and docs.
     pub fn as_str(self) -> &'static str {
-        match self {
-            Role::Viewer => "viewer",
-            Role::Runner => "runner",
-            Role::Submitter => "submitter",
-            Role::Operator => "operator",
-            Role::Admin => "admin",
-            Role::Worker => "worker",
-            Role::Node => "node",
-            Role::App => "app",
-        }
+        self.into()
     }
 
     /// Whether the role is meant for workers. Their tokens can limit names, queues and labels, and by default do not expire.

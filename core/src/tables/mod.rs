@@ -28,78 +28,68 @@ use crate::minute::MinuteTotals;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::ops::Deref;
+use strum::{IntoStaticStr, VariantArray};
 
-/// Defines the tables, with their names on disk.
-macro_rules! tables {
-    ($($(#[$doc:meta])* $table:ident = $name:literal,)*) => {
-        /// An ordered table: a column family in RocksDB.
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-        pub enum Table {
-            $($(#[$doc])* $table,)*
-        }
-
-        impl Table {
-            /// All tables, in the order of their numbers.
-            pub const ALL: [Table; [$($name),*].len()] = [$(Table::$table),*];
-
-            /// Returns the name on disk.
-            pub const fn name(self) -> &'static str {
-                match self {
-                    $(Table::$table => $name,)*
-                }
-            }
-        }
-    };
-}
-
-tables! {
+/// An ordered table: a column family in RocksDB. The names and their order are part of the disk format.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug, IntoStaticStr, VariantArray)]
+#[strum(serialize_all = "lowercase")]
+pub enum Table {
     /// Task definitions, by id.
-    Tasks = "tasks",
+    Tasks,
     /// Task status, by id.
-    Status = "status",
+    Status,
     /// Runs, by task and number.
-    Runs = "runs",
+    Runs,
     /// Accepted operations that are not in the waiting queue yet, in order.
-    Spool = "spool",
+    Spool,
     /// Tasks and delayed runs, by priority and due time.
-    Waiting = "waiting",
+    Waiting,
     /// Due runs, by priority and due time.
-    Ready = "ready",
+    Ready,
     /// Assigned and running runs, by session; lost runs; all runs that have not ended, by due time.
-    Running = "running",
+    Running,
     /// Ended runs, by outcome and due time, and by task; ended tasks, by end time; tasks by their next expiry; failed jobs.
-    Ended = "ended",
+    Ended,
     /// Ledger lines, by task.
-    Ledger = "ledger",
+    Ledger,
     /// Outcomes of occurrences, by task and time.
-    Outcomes = "outcomes",
+    Outcomes,
     /// Tasks by namespace and name.
-    Names = "names",
+    Names,
     /// Tasks by label.
-    Labels = "labels",
+    Labels,
     /// Sessions by id, and the current session of each worker.
-    Sessions = "sessions",
+    Sessions,
     /// Group capacity in use, recent starts, blocked runs, unique tasks, counters of queues, and tasks that wait for other tasks.
-    Groups = "groups",
+    Groups,
     /// Remembered replies, by time or by the caller's key, and the number of such keys per namespace.
-    Requests = "requests",
+    Requests,
     /// Counters, switches and cluster settings; totals per minute.
-    Meta = "meta",
+    Meta,
     /// Calendars by namespace and name, their number per namespace, the tasks that use them, and the status of their sources.
-    Calendars = "calendars",
+    Calendars,
     /// Access tokens, rules and task counts of namespaces, secrets, and the record of cluster keys.
-    Access = "access",
+    Access,
     /// The audit log.
-    Audit = "audit",
+    Audit,
     /// Tasks that need attention, in several lists by time.
-    Lists = "lists",
+    Lists,
     /// Notifications that wait to be sent, in order; open problems; channels.
-    Notices = "notices",
+    Notices,
     /// Earlier definitions of tasks, by task and number.
-    Revisions = "revisions",
+    Revisions,
 }
 
 impl Table {
+    /// All tables, in the order of their numbers.
+    pub const ALL: [Table; Table::VARIANTS.len()] =
+        *Self::VARIANTS.first_chunk().expect("the length is that of the list");
+
+    /// Returns the name on disk.
+    pub fn name(self) -> &'static str {
+        self.into()
+    }
+
     /// Returns the fault for a key of this table that cannot be decoded.
     pub(crate) fn invalid_key(self) -> StorageFault {
         StorageFault::Inconsistent(format!("invalid key in table {}", self.name()))

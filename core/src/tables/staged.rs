@@ -152,23 +152,16 @@ impl<V: View + ?Sized> StagedView<V> {
         }
         let writes = &self.writes[table as usize];
         let over = writes.range(from, to);
+        let scan_base = if back { V::scan_back } else { V::scan };
         if over.is_empty() && self.ranges.iter().all(|(t, ..)| *t != table) {
-            return if back {
-                self.base.scan_back(table, from, to, limit)
-            } else {
-                self.base.scan(table, from, to, limit)
-            };
+            return scan_base(&self.base, table, from, to, limit);
         }
         // Reads the base page by page, leaves out deleted and replaced keys, and adds the staged values.
         let mut merged: BTreeMap<Vec<u8>, Vec<u8>> = BTreeMap::new();
         let (mut low, mut high) = (from.to_vec(), to.to_vec());
         loop {
             let want = limit.saturating_add(over.len());
-            let page = if back {
-                self.base.scan_back(table, &low, &high, want)?
-            } else {
-                self.base.scan(table, &low, &high, want)?
-            };
+            let page = scan_base(&self.base, table, &low, &high, want)?;
             let full = page.len() == want;
             if let (true, Some((last, _))) = (full, page.last()) {
                 if back {

@@ -27,11 +27,6 @@ pub struct Placement {
 }
 
 impl Placement {
-    /// Whether any worker will do.
-    pub fn allows_any_worker(&self) -> bool {
-        self.require.is_empty() && self.prefer.is_empty()
-    }
-
     /// Whether a worker with these labels may take the run. A dedicated one takes only runs that require at least one of them.
     pub fn allows(&self, labels: &BTreeMap<String, String>, is_dedicated: bool) -> bool {
         let has = |(label, value)| labels.get(label) == Some(value);

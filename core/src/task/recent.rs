@@ -6,7 +6,8 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
 /// Outcome of an occurrence. The numbers are part of the disk format.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "lowercase")]
 #[repr(u8)]
 pub enum OccurrenceOutcome {
     /// Its run finished.
@@ -33,13 +34,7 @@ impl OccurrenceOutcome {
 
     /// Returns the word for people.
     pub fn as_str(self) -> &'static str {
-        match self {
-            OccurrenceOutcome::Finished => "finished",
-            OccurrenceOutcome::Failed => "failed",
-            OccurrenceOutcome::Cancelled => "cancelled",
-            OccurrenceOutcome::Missed => "missed",
-            OccurrenceOutcome::Skipped => "skipped",
-        }
+        self.into()
     }
 }
 

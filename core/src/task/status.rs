@@ -1,11 +1,8 @@
 //! A task's status: its initial value, and queries about its runs.
 
-use super::{
-    ExecutionLocation, NextRun, OverlapPolicy, Policy, RecentActivity, ScheduleKind, TaskSpec, TaskState, TaskStatus,
-};
+use super::{ExecutionLocation, NextRun, OverlapPolicy, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::lease;
 use crate::run::{Run, RunOrigin, RunState};
-use crate::schedule::RequiredOutcome;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -65,40 +62,11 @@ impl TaskStatus {
             policy: policy.clone(),
             bounds: spec.bounds.clone(),
             namespace: spec.namespace.clone(),
-            occurrences: 0,
-            waits_for: Vec::new(),
-            waits_on: RequiredOutcome::default(),
-            fail_reason: None,
-            to_follow: 0..0,
-            is_orphan: false,
-            dependents: 0,
             next,
-            pause: None,
-            last_scheduled: None,
-            runs_created: 0,
-            newest_run: 0,
-            live: Vec::new(),
-            deferred: Vec::new(),
-            lost: Vec::new(),
-            finished: 0,
-            failed: 0,
-            recent: RecentActivity::default(),
-            finished_kept: 0,
-            failed_kept: 0,
-            oldest: [None; 2],
-            current: [None; 4],
-            outcome_records: 0,
             is_named: spec.name.is_some(),
-            spooled_dequeue: None,
             has_params: !spec.params.is_empty(),
-            ledger_lines: 0,
-            ended_at: None,
-            turn: None,
-            yielding: Vec::new(),
-            held_up_at: None,
-            caught_up_at: None,
             queue: spec.action.queue.clone(),
-            is_needed: false,
+            ..Self::default()
         }
     }
 

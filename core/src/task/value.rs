@@ -62,13 +62,7 @@ impl PolicyValue<'_> {
             PolicyValue::IfExists(_) => PolicyValueKind::Word(keywords_with_help::<IfExists>()),
             PolicyValue::Labels(_) => PolicyValueKind::Map,
             PolicyValue::Notify(_) | PolicyValue::Tasks(_) => PolicyValueKind::List,
-            PolicyValue::Duration(_)
-            | PolicyValue::Limit(_)
-            | PolicyValue::Lease(_)
-            | PolicyValue::Missed(_)
-            | PolicyValue::Group(_)
-            | PolicyValue::Rate(_)
-            | PolicyValue::Url(_) => PolicyValueKind::Text,
+            _ => PolicyValueKind::Text,
         }
     }
 
