@@ -18,7 +18,7 @@ use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 use crate::tables::{
     GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_trailing_number, keys, read_record,
 };
-use crate::task::{NextRun, OverlapPolicy, RunOutcome, ScheduleKind, Task, TaskState, TaskStatus};
+use crate::task::{NextRun, OverlapPolicy, RunOutcome, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum number of runs and ledger lines to describe.

@@ -106,7 +106,8 @@ impl PairingInputs<'_> {
                 }
                 pair(at?, &occurrences)
             };
-            (generation, found) = (status.generation, catch_panic(search).flatten());
+            generation = status.generation;
+            found = catch_panic(search).flatten();
         }
         Ok(NeededOccurrence { task, generation, at: found })
     }

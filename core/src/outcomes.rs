@@ -60,7 +60,8 @@ impl Span {
         let keeps_step = |span: &Self| span.count == 1 || span.step_ms() == next.first.millis_since(self.last);
         let continues = self.outcome == next.outcome && keeps_step(self) && keeps_step(next);
         if continues {
-            (self.last, self.count) = (next.last, self.count + next.count);
+            self.last = next.last;
+            self.count += next.count;
         }
         continues
     }

@@ -196,7 +196,8 @@ fn missed_before(
     let (mut last, mut count) = (first, 1);
     while last < newest && count < left.unwrap_or(MISSED_COUNT_MAX) {
         let Some(at) = due.next_after(last).at() else { break };
-        (last, count) = (at, count + 1);
+        last = at;
+        count += 1;
     }
     let all = last >= newest || Some(count) == left;
     Some(MissedRange { first, last: if all { last } else { newest }, count, is_count_exact: all, reason })
@@ -422,7 +423,8 @@ fn plan_calendar_skipped_range(
     let next = loop {
         match due.next_after(last) {
             NextOccurrence::At(at) if at <= now && at < stretch.to && count < CALENDAR_SKIPPED_COUNT_MAX => {
-                (last, count) = (at, count + 1)
+                last = at;
+                count += 1;
             }
             next => break next,
         }

@@ -91,7 +91,8 @@ impl StartLog {
         match self.entries.iter_mut().rfind(fits) {
             Some(starts) => {
                 starts.count += 1;
-                (starts.last, starts.window_ms) = (now, starts.window_ms.max(window_ms));
+                starts.last = now;
+                starts.window_ms = starts.window_ms.max(window_ms);
             }
             None => self.entries.push(Starts { last: now, count: 1, window_ms }),
         }

@@ -166,7 +166,8 @@ impl RunResult {
         let most = limits::RESULT_BYTES_MAX;
         if self.verdict == Verdict::Success && self.result.len() > most {
             let reason = format!("its result has more than {most} bytes; keep it elsewhere, and pass on where it is");
-            (self.verdict, self.result) = (Verdict::Failure { reason }, Vec::new());
+            self.verdict = Verdict::Failure { reason };
+            self.result = Vec::new();
         }
         if let Verdict::Failure { reason }
         | Verdict::GiveUp { reason }

@@ -90,7 +90,7 @@ impl ApplyContext<'_> {
                 self.put_key(&Key::Dependent(parent, id));
                 let mut new = old.clone();
                 new.dependents += 1;
-                self.set_status(parent, Some(&old), Some(&new))?;
+                self.update_status(parent, &old, &new)?;
             } else if status.kind != ScheduleKind::Chained
                 && let Some(input) = self.input_from_ended_task(parent, &old)?
             {
@@ -141,7 +141,7 @@ impl ApplyContext<'_> {
             if let Some(old) = self.find_status(parent)? {
                 let mut new = old.clone();
                 new.dependents = new.dependents.saturating_sub(1);
-                self.set_status(parent, Some(&old), Some(&new))?;
+                self.update_status(parent, &old, &new)?;
             }
         }
         Ok(())
@@ -188,8 +188,8 @@ impl ApplyContext<'_> {
             let old = self.dependent_status(child)?;
             let mut new = old.clone();
             if old.kind != ScheduleKind::Chained {
-                self.end_wait_for_parent(child, &mut new, (parent, ended.state), input.as_ref())?;
-                self.set_status(child, Some(&old), Some(&new))?;
+                self.end_wait_for_parent(child, &mut new, parent, ended.state, input.as_ref())?;
+                self.update_status(child, &old, &new)?;
                 continue;
             }
             self.delete(&Key::Dependent(parent, child));
@@ -200,7 +200,8 @@ impl ApplyContext<'_> {
             }
             if new.waits_for.is_empty() {
                 // Runs that it still has to follow come first; it ends after the last of them.
-                (new.fail_reason, new.is_orphan) = (Some(reason.clone()), is_lost);
+                new.fail_reason = Some(reason.clone());
+                new.is_orphan = is_lost;
                 if new.next == NextRun::Never {
                     new.next = NextRun::At(self.now());
                 }
@@ -210,7 +211,7 @@ impl ApplyContext<'_> {
                 self.edit_parents(child, |parents| parents.retain(|other| !references.contains(other)))?;
                 new.generation += 1;
             }
-            self.set_status(child, Some(&old), Some(&new))?;
+            self.update_status(child, &old, &new)?;
         }
         Ok(())
     }
@@ -220,7 +221,8 @@ impl ApplyContext<'_> {
         &mut self,
         id: TaskId,
         status: &mut TaskStatus,
-        (parent, ended): (TaskId, TaskState),
+        parent: TaskId,
+        ended: TaskState,
         input: Option<&(String, Vec<u8>)>,
     ) -> Result<(), StorageFault> {
         self.delete(&Key::Dependent(parent, id));
@@ -252,12 +254,12 @@ impl ApplyContext<'_> {
                     let day = run.origin.is_backfill().then(|| run.occurrence_time());
                     self.record_skipped(child, &mut new, day.unwrap_or(self.now()), reason);
                 }
-                _ if ends_wait => self.end_wait_for_parent(child, &mut new, (parent, ended), Some(&input))?,
+                _ if ends_wait => self.end_wait_for_parent(child, &mut new, parent, ended, Some(&input))?,
                 _ => {}
             }
             left += u32::from(new.waits_for.contains(&parent));
             if new != old {
-                self.set_status(child, Some(&old), Some(&new))?;
+                self.update_status(child, &old, &new)?;
             }
         }
         Ok(left)
@@ -278,7 +280,7 @@ impl ApplyContext<'_> {
             let old = self.dependent_status(child)?;
             let mut new = old.clone();
             new.generation += 1;
-            self.set_status(child, Some(&old), Some(&new))?;
+            self.update_status(child, &old, &new)?;
         }
         Ok(())
     }

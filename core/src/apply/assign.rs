@@ -39,11 +39,10 @@ pub(super) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result
                 place.insert(session)
             }
         };
-        let Some(session) = session else {
-            tokens.push(None);
-            continue;
-        };
-        tokens.push(assign_one(ctx, *item, session)?);
+        tokens.push(match session {
+            Some(session) => assign_one(ctx, *item, session)?,
+            None => None,
+        });
     }
     Ok(Reply::Assigned(tokens))
 }
@@ -101,7 +100,7 @@ fn assign_one(
         || ctx.exceeds_rate(&old, 0)?
     {
         new.state = RunState::Pending(Blocked);
-        ctx.set_run(item.run, Some(&old), Some(&new))?;
+        ctx.update_run(&old, &new)?;
         return Ok(None);
     }
     ctx.count_start(&old)?;
@@ -118,8 +117,8 @@ fn assign_one(
     new.reason = RunReason::None;
     // The start of a parent stands for those of its children.
     let is_first_start = old.attempts_count == 0 && old.child.is_none();
-    begin_attempt(&mut new, token, session, &status.policy, (lease_ms, item.prefetch), ctx.now());
-    ctx.set_run(item.run, Some(&old), Some(&new))?;
+    begin_attempt(&mut new, token, session, &status.policy, lease_ms, item.prefetch, ctx.now());
+    ctx.update_run(&old, &new)?;
     ctx.emit_effect(LeaderHint::StartAttempt {
         run: item.run,
         token,
@@ -155,6 +154,6 @@ pub(super) fn grant(
     if let (Some(attempt), Some(position)) = (new.attempts.last_mut(), position) {
         attempt.journal_length = position.length;
     }
-    ctx.set_run(id, Some(&old), Some(&new))?;
+    ctx.update_run(&old, &new)?;
     Ok(Reply::Done)
 }

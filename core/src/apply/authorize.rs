@@ -4,7 +4,7 @@
 //! a revocation is applied, no command under that token has an effect, whichever node has proposed or forwarded it.
 
 use super::ctx::{ApplyContext, HandlerError};
-use crate::access::{Access, Principal};
+use crate::access::{Access, Principal, denied_error};
 use crate::call::Call;
 use crate::command::{AccessChange, Command, CommandWithOrigin};
 use crate::error::Rejection;
@@ -114,7 +114,7 @@ pub(super) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
 }
 
 fn node_queue_error(problem: &str) -> Rejection {
-    Rejection::Denied { problem: format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}") }
+    denied_error(format!("the queue {NODE_QUEUE:?} is for the cluster itself; {problem}"))
 }
 
 impl ApplyContext<'_> {

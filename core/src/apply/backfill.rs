@@ -18,7 +18,8 @@ pub(super) fn backfill(
     task: &TaskRef,
     generation: u64,
     times: &[Timestamp],
-    (at_once, repeat): (bool, bool),
+    at_once: bool,
+    repeat: bool,
 ) -> Result<Reply, HandlerError> {
     ctx.reject_if_shut_down()?;
     let id = ctx.resolve_task_ref(task)?;
@@ -62,7 +63,7 @@ pub(super) fn backfill(
         status.turn = old.turn;
     }
     ctx.update_task_state(&mut status, None);
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(Reply::Backfilled { runs: created, left_out: (asked - times.len()) as u64 })
 }
 

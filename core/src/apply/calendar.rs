@@ -1,6 +1,6 @@
 //! `SetCalendar`, `DeleteCalendar` and `SourceRead`. They move no cursors: calendars are applied when an occurrence is due.
 
-use super::ctx::{ApplyContext, HandlerError};
+use super::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
@@ -10,7 +10,8 @@ use crate::tables::{Key, keys};
 
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     spec: &CalendarSpec,
     generation: Option<u64>,
 ) -> Result<Reply, HandlerError> {
@@ -56,7 +57,8 @@ pub(super) fn delete(
 /// Records an attempt to read the source of a calendar. The calendar stays as it is, and so does its generation.
 pub(super) fn record_source_fetch_attempt(
     ctx: &mut ApplyContext<'_>,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     generation: u64,
     problem: Option<&str>,
 ) -> Result<Reply, HandlerError> {
@@ -80,13 +82,7 @@ fn next_generation(ctx: &mut ApplyContext<'_>) -> u64 {
 }
 
 fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Rejection> {
-    let actual = old.map_or(0, |old| old.generation);
-    match expected {
-        Some(expected) if expected != actual => {
-            Err(Rejection::Changed { what: format!("calendar {name:?}"), expected, actual })
-        }
-        _ => Ok(()),
-    }
+    require_unchanged("calendar", name, expected, old.map_or(0, |old| old.generation))
 }
 
 fn require_unused(ctx: &ApplyContext<'_>, namespace: &str, name: &str) -> Result<(), HandlerError> {
@@ -112,13 +108,8 @@ fn update_calendar_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i6
     if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
         return Err(Rejection::invalid("name", too_many_calendars_message(before >= limits::CALENDARS_MAX)).into());
     }
-    let after = before.saturating_add_signed(change);
     ctx.meta.calendars = ctx.meta.calendars.saturating_add_signed(change);
-    if after == 0 {
-        ctx.delete(&key);
-    } else {
-        ctx.put(&key, &after);
-    }
+    ctx.put_or_delete(&key, &before.saturating_add_signed(change));
     Ok(())
 }
 

@@ -35,7 +35,7 @@ pub(super) fn cancel_all(
             ctx.stop_run(&mut status, &run, StopReason::Cancelled)?;
         }
     }
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     runs.sort_unstable();
     runs.dedup();
     Ok(Reply::Runs(runs))

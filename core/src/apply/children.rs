@@ -53,11 +53,11 @@ pub(super) fn expand(
         Some(reason) => ctx.fail_run(&mut status, &old, reason)?,
         None => ctx.start_children(&mut status, &old, workers)?,
     }
-    ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+    ctx.update_status(id.task, &old_status, &status)?;
     Ok(Reply::Done)
 }
 
-/// Returns the end of a child's wait that begins now.
+/// Returns the end of a grace period that begins now.
 pub(super) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
     now.plus_millis(i64::try_from(status.policy.grace_ms).unwrap_or(i64::MAX))
 }
@@ -95,14 +95,15 @@ impl ApplyContext<'_> {
             total: workers.len() as u32,
             ..Children::default()
         });
-        (children.stop_after, children.is_stopped) = (status.policy.stop_after, false);
+        children.stop_after = status.policy.stop_after;
+        children.is_stopped = false;
         let mut parent = old.clone();
         parent.state = RunState::Expanded;
         parent.children = Some(children);
         parent.reason = RunReason::None;
         parent.started_at = Some(now);
         parent.assigned_at.get_or_insert(now);
-        self.set_run(id, Some(old), Some(&parent))?;
+        self.update_run(old, &parent)?;
         if old.children.is_some() {
             for number in children.numbers() {
                 let ended = self.listed_run(RunId::new(id.task, number))?;
@@ -110,7 +111,9 @@ impl ApplyContext<'_> {
                     let fresh = new_child(status, &parent, number, worker);
                     let mut run = ended.clone();
                     begin_new_round(&mut run);
-                    (run.policy, run.queue, run.child) = (fresh.policy, fresh.queue, fresh.child);
+                    run.policy = fresh.policy;
+                    run.queue = fresh.queue;
+                    run.child = fresh.child;
                     self.start_child(status, Some(&ended), run)?;
                 }
             }
@@ -177,7 +180,7 @@ impl ApplyContext<'_> {
 
     /// Ends the wait of a child for its absent worker.
     pub(super) fn end_wait_for_worker(&mut self, status: &mut TaskStatus, old: &Run) -> Result<(), StorageFault> {
-        let mut new = old.clone();
+        let new = old.clone();
         match find_worker_absence(&self.staged, old)? {
             Some(absence) if absence.skips_child => {
                 self.skip_child(status, Some(old), new, RunReason::WorkerAbsent(absence))?
@@ -186,10 +189,7 @@ impl ApplyContext<'_> {
                 self.end_child(status, Some(old), new, RunState::Failed, RunReason::WorkerAbsent(absence))?
             }
             // The worker has more children than its return has updated.
-            None => {
-                new.state = self.state_for_due_run(status, old)?;
-                self.set_run(old.id, Some(old), Some(&new))?;
-            }
+            None => self.advance_due_run(status, old)?,
         }
         self.settle_parent_of(status, old)
     }
@@ -202,7 +202,7 @@ impl ApplyContext<'_> {
             };
             let state = self.state_for_worker_presence(&status, &old)?;
             if state != old.state {
-                self.set_run(id, Some(&old), Some(&Run { state, ..old.clone() }))?;
+                self.update_run(&old, &Run { state, ..old.clone() })?;
             }
         }
         Ok(())
@@ -219,7 +219,7 @@ impl ApplyContext<'_> {
             new.queue.clone_from(&status.queue);
             new.policy.placement.require.clone_from(&status.policy.run.placement.require);
             new.state = self.state_for_worker_presence(status, &new)?;
-            self.set_run(id, Some(&old), Some(&new))?;
+            self.update_run(&old, &new)?;
         }
         Ok(())
     }
@@ -258,7 +258,10 @@ impl ApplyContext<'_> {
         state: RunState,
         reason: RunReason,
     ) -> Result<(), StorageFault> {
-        (new.state, new.stopping, new.reason, new.ended_at) = (state, None, reason, Some(self.now()));
+        new.state = state;
+        new.stopping = None;
+        new.reason = reason;
+        new.ended_at = Some(self.now());
         let excess = new.output_tail.len().saturating_sub(new.output_tail_bytes_max());
         new.output_tail.drain(..excess);
         self.set_run(new.id, old, Some(&new))?;
@@ -277,9 +280,7 @@ impl ApplyContext<'_> {
             deferred.push(run);
         }
         let next = deferred.into_iter().min_by_key(|run| run.origin.yields());
-        let Some(old) = next else { return Ok(()) };
-        let state = self.state_for_due_run(status, &old)?;
-        self.set_run(old.id, Some(&old), Some(&Run { state, ..old.clone() }))
+        next.map_or(Ok(()), |run| self.advance_due_run(status, &run))
     }
 
     /// Stops the children of a parent, which ends with the last of them.
@@ -342,7 +343,7 @@ impl ApplyContext<'_> {
         }
         children.is_stopped = true;
         new.children = Some(children);
-        self.set_run(id, Some(&old), Some(&new))?;
+        self.update_run(&old, &new)?;
         self.cancel_waiting_children(status, &new, StopReason::SiblingsFailed(failures))
     }
 
@@ -397,11 +398,5 @@ impl ApplyContext<'_> {
     pub(super) fn scan_run_ids(&self, (from, to): KeyRange) -> Result<Vec<RunId>, StorageFault> {
         let keys = self.staged.scan(Table::Running, &from, &to, limits::UNFINISHED_CHILDREN_MAX)?;
         keys.iter().map(|(key, _)| decode_run(key).ok_or_else(|| Table::Running.invalid_key())).collect()
-    }
-
-    /// Returns a run that an index or another run names.
-    pub(super) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
-        let run = self.find_run(id)?;
-        run.ok_or_else(|| StorageFault::Inconsistent(format!("parent or child {id} has no record")))
     }
 }

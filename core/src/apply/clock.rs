@@ -7,7 +7,7 @@ use crate::minute::start_of_minute;
 use crate::tables::{ClockReset, Key, Table};
 use crate::time::Timestamp;
 
-pub(super) fn reset(ctx: &mut ApplyContext<'_>, principal: &str, to: Timestamp) -> Result<Reply, HandlerError> {
+pub(super) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, HandlerError> {
     let from = ctx.now();
     if to >= from {
         return Err(Rejection::wrong_state(
@@ -26,6 +26,6 @@ pub(super) fn reset(ctx: &mut ApplyContext<'_>, principal: &str, to: Timestamp) 
     ctx.meta.minute_began = begins;
     // The leader computes all next run times again.
     ctx.meta.zone_data.clear();
-    ctx.meta.clock_reset = Some(ClockReset { from, to, principal: principal.to_owned() });
+    ctx.meta.clock_reset = Some(ClockReset { from, to, principal: ctx.by.clone() });
     Ok(Reply::Done)
 }

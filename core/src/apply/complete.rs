@@ -129,7 +129,7 @@ fn record_stale_report(
         new.take_back_loss(token);
     }
     end_attempt(&mut new, token, AttemptEnd::ReportedLate);
-    ctx.set_run(old.id, Some(old), Some(&new))?;
+    ctx.update_run(old, &new)?;
     let fact = LedgerLineContent::StaleReport {
         run: old.id,
         token,
@@ -354,7 +354,7 @@ impl EndingAttempt<'_, '_> {
     fn lose_outcome(mut self, cause: Cause) -> Result<(), StorageFault> {
         if self.old.state.is_lost() {
             self.new.reason = RunReason::OutcomeUnknown(cause);
-            return self.ctx.set_run(self.old.id, Some(self.old), Some(&self.new));
+            return self.ctx.update_run(self.old, &self.new);
         }
         let is_granted = matches!(self.old.state, RunState::Running { .. });
         if is_granted && self.is_at_most_once() {
@@ -417,7 +417,7 @@ impl EndingAttempt<'_, '_> {
             _ => RunState::Pending(Delayed { until }),
         };
         new.reason = RunReason::Requeued(reason);
-        ctx.set_run(new.id, Some(old), Some(&new))?;
+        ctx.update_run(old, &new)?;
         if was_lost {
             restore_lost_run(status, &new);
             ctx.update_task_state(status, None);
@@ -435,11 +435,11 @@ impl EndingAttempt<'_, '_> {
         if let Some(child) = &mut new.child {
             // Its parent cannot wait for ever.
             child.lost_until = Some(end_of_grace(status, ctx.now()));
-            ctx.set_run(new.id, Some(old), Some(&new))?;
+            ctx.update_run(old, &new)?;
             ctx.release_deferred_child(status, &new)?;
             return ctx.settle_parent_of(status, &new);
         }
-        ctx.set_run(new.id, Some(old), Some(&new))?;
+        ctx.update_run(old, &new)?;
         super::retry::insert_sorted(&mut status.lost, new.id.number);
         if status.shows_health(old) {
             status.recent.failing_since.get_or_insert(ctx.now());

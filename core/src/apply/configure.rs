@@ -14,10 +14,6 @@ pub(super) fn configure(ctx: &mut ApplyContext<'_>, set: &Config, unset: &[Strin
         config.unset(key);
     }
     config.merge(set);
-    if config == Config::default() {
-        ctx.delete(&Key::Config);
-    } else {
-        ctx.put(&Key::Config, &config);
-    }
+    ctx.put_or_delete(&Key::Config, &config);
     Ok(Reply::Config(Box::new(config)))
 }

@@ -13,7 +13,7 @@ use crate::minute::{self, start_of_minute};
 use crate::queue::QueueColumn;
 use crate::run::Run;
 use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
-use crate::task::{OccurrenceOutcome, Task, TaskStatus};
+use crate::task::{OccurrenceOutcome, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
 use serde::Serialize;
@@ -31,21 +31,11 @@ pub struct LogPosition {
 }
 
 /// Why a handler stopped: a replicated reply, or a fault of this node.
+#[derive(Debug, thiserror::Error)]
+#[error(transparent)]
 pub(super) enum HandlerError {
-    Reject(Rejection),
-    Fault(StorageFault),
-}
-
-impl From<Rejection> for HandlerError {
-    fn from(reject: Rejection) -> Self {
-        HandlerError::Reject(reject)
-    }
-}
-
-impl From<StorageFault> for HandlerError {
-    fn from(fault: StorageFault) -> Self {
-        HandlerError::Fault(fault)
-    }
+    Reject(#[from] Rejection),
+    Fault(#[from] StorageFault),
 }
 
 pub(super) struct ApplyContext<'a> {
@@ -223,6 +213,22 @@ impl<'a> ApplyContext<'a> {
         self.staged.put(table, key, encode(kind, value));
     }
 
+    /// Writes a record that counts as its default while it is absent, and so deletes it if it has that value.
+    pub(super) fn put_or_delete<T: Serialize + Default + PartialEq>(&mut self, key: &Key<'_>, value: &T) {
+        if *value == T::default() {
+            self.delete(key);
+        } else {
+            self.put(key, value);
+        }
+    }
+
+    /// Adds to a counter that has a record of its own, and returns the new count.
+    pub(super) fn add_to_count(&mut self, key: &Key<'_>, change: i64) -> Result<u64, StorageFault> {
+        let count = self.get(key)?.unwrap_or(0u64).saturating_add_signed(change);
+        self.put_or_delete(key, &count);
+        Ok(count)
+    }
+
     /// Writes an index entry, which has a key but no value.
     pub(super) fn put_key(&mut self, key: &Key<'_>) {
         self.staged.put(key.table(), key.encode(), Vec::new());
@@ -261,6 +267,11 @@ impl<'a> ApplyContext<'a> {
         self.get(&Key::Run(id))
     }
 
+    /// Returns a run that an index, a task or another run names, and that must therefore exist.
+    pub(super) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
+        self.find_run(id)?.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} has no record")))
+    }
+
     /// Returns a run. A run to which the caller has no access looks like one that does not exist.
     pub(super) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
         let visible = self.find_run(id)?.filter(|run| self.caller.rights.reaches(&run.namespace));
@@ -286,8 +297,7 @@ impl<'a> ApplyContext<'a> {
             | LedgerLineContent::StaleReport { .. }
             | LedgerLineContent::Resolved { .. } => {}
         }
-        let missed = matches!(fact, LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. });
-        if missed {
+        if matches!(fact, LedgerLineContent::Missed { .. } | LedgerLineContent::Skipped { .. }) {
             let line = status.ledger_lines;
             self.emit_effect(LeaderHint::OccurrencesMissed { task, line });
         }
@@ -320,4 +330,22 @@ pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64)
         actual if actual == expected => Ok(()),
         actual => Err(Rejection::Conflict { task: id, expected, actual }),
     }
+}
+
+/// Rejects a command that was derived from another generation of a named record, such as a calendar. `None` accepts any generation.
+pub(super) fn require_unchanged(kind: &str, name: &str, expected: Option<u64>, actual: u64) -> Result<(), Rejection> {
+    match expected {
+        Some(expected) if expected != actual => {
+            Err(Rejection::Changed { what: format!("{kind} {name:?}"), expected, actual })
+        }
+        _ => Ok(()),
+    }
+}
+
+/// Rejects a command for a task that was dequeued.
+pub(super) fn reject_if_dequeued(id: TaskId, status: &TaskStatus, expected: &str) -> Result<(), Rejection> {
+    if status.state == TaskState::Terminated {
+        return Err(wrong_task_state(id, status, expected));
+    }
+    Ok(())
 }

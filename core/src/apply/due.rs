@@ -70,7 +70,7 @@ fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, Handle
             ctx.end_delay(&mut status, run)?;
             // Most delays end without a change of the task, which saves a write.
             if status != old {
-                ctx.set_status(task, Some(&old), Some(&status))?;
+                ctx.update_status(task, &old, &status)?;
             }
         }
         _ => return Ok(false),

@@ -54,14 +54,8 @@ fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMeta
         && status.pause.is_none()
         && matches!(status.state, TaskState::Queued | TaskState::Running)
         && item.cursor <= now;
-    let last = item
-        .runs
-        .last()
-        .copied()
-        .into_iter()
-        .chain(item.missed.as_ref().map(|m| m.last))
-        .chain(item.closed.as_ref().map(|c| c.last))
-        .max();
+    let last =
+        item.runs.last().copied().max(item.missed.as_ref().map(|m| m.last)).max(item.closed.as_ref().map(|c| c.last));
     let ordered = item.runs.is_sorted_by(|a, b| a < b)
         && item.runs.iter().all(|at| *at >= item.cursor && *at <= now)
         && item.missed.as_ref().is_none_or(|m| m.first >= item.cursor && m.last <= now && m.first <= m.last)
@@ -141,7 +135,7 @@ fn fire_task(
     }
     ctx.make_due_for_run_to_follow(id, &mut status)?;
     ctx.update_task_state(&mut status, None);
-    ctx.set_status(id, Some(old), Some(&status))?;
+    ctx.update_status(id, old, &status)?;
     Ok(())
 }
 

@@ -17,9 +17,11 @@ impl NewRun {
     pub(super) fn follow(&mut self, followed: FollowedRun) {
         let scheduled_at = followed.follower_scheduled_at();
         if let Some(origin) = followed.origin {
-            (self.origin, self.scheduled_at) = (origin, scheduled_at);
+            self.origin = origin;
+            self.scheduled_at = scheduled_at;
         }
-        (self.params, self.inputs) = (followed.params, followed.inputs);
+        self.params = followed.params;
+        self.inputs = followed.inputs;
     }
 }
 

@@ -46,6 +46,12 @@ impl ApplyContext<'_> {
         Ok(RunState::Pending(Ready))
     }
 
+    /// Writes a due run with the state that [`Self::state_for_due_run`] gives it.
+    pub(super) fn advance_due_run(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        let state = self.state_for_due_run(status, run)?;
+        self.update_run(run, &Run { state, ..run.clone() })
+    }
+
     /// Whether a run of a group needs labels or a queue that no available worker has.
     pub(super) fn lacks_worker(&self, run: &Run) -> Result<bool, StorageFault> {
         if !run.is_selective_in_group() {
@@ -75,7 +81,7 @@ impl ApplyContext<'_> {
             let mut new = old.clone();
             new.has_left_group = self.lacks_worker(&old)?;
             if new.has_left_group {
-                self.set_run(id, Some(&old), Some(&new))?;
+                self.update_run(&old, &new)?;
             } else {
                 served.insert(class);
             }
@@ -113,12 +119,7 @@ impl ApplyContext<'_> {
             blocked: before.blocked + after.1 - previous.1,
             reserved: before.reserved + after.2 - previous.2,
         };
-        let key = Key::Group(&run.namespace, &group.name);
-        if capacity == GroupCapacity::default() {
-            self.delete(&key);
-        } else {
-            self.put(&key, &capacity);
-        }
+        self.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
         // A blocked run that leaves may have held up one with a higher limit.
         let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
         // One that arrives may be the first in the order, and have a higher limit than the others. The first of all needs a timer.
@@ -143,7 +144,7 @@ impl ApplyContext<'_> {
         if old.rate_timer == rate_timer {
             return Ok(());
         }
-        self.set_run(old.id, Some(old), Some(&Run { rate_timer, ..old.clone() }))
+        self.update_run(old, &Run { rate_timer, ..old.clone() })
     }
 
     /// Makes blocked runs ready, in order, while the capacity and the rate of the group allow it.
@@ -154,9 +155,7 @@ impl ApplyContext<'_> {
                 break;
             };
             let id = decode_run(&key).ok_or_else(|| Table::Groups.invalid_key())?;
-            let Some(old) = self.find_run(id)? else {
-                return Err(StorageFault::Inconsistent(format!("blocked run {id} has no record")));
-            };
+            let old = self.listed_run(id)?;
             let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
             let capacity = self.group_capacity(namespace, group)?;
             if capacity.taken >= limit {
@@ -170,8 +169,9 @@ impl ApplyContext<'_> {
             let mut new = old.clone();
             new.rate_timer = None;
             // The last one keeps its capacity, so that its end continues this work.
-            (new.state, new.has_left_group) = (RunState::Pending(Ready), left > 0 && self.lacks_worker(&old)?);
-            self.set_run(id, Some(&old), Some(&new))?;
+            new.state = RunState::Pending(Ready);
+            new.has_left_group = left > 0 && self.lacks_worker(&old)?;
+            self.update_run(&old, &new)?;
         }
         Ok(())
     }

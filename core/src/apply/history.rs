@@ -44,6 +44,6 @@ pub(super) fn delete(
             }
         }
     }
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(Reply::History { runs, lines })
 }

@@ -77,7 +77,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
         RunState::Expanded => Some(Key::Expanded(run.id)),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
         RunState::Lost { .. } => Some(Key::Lost(run.id)),
-        RunState::Finished | RunState::Failed | RunState::Terminated if run.child.is_some() => {
+        state if state.is_terminal() && run.child.is_some() => {
             return Default::default();
         }
         RunState::Finished | RunState::Failed | RunState::Terminated => {
@@ -146,16 +146,13 @@ impl ApplyContext<'_> {
         let [failed_before, failed] = [old, new].map(|status| failed_job_key(id, status?));
         self.move_key(&failed_before, &failed);
         self.move_queue_count(old.and_then(TaskStatus::queue_counter), new.and_then(TaskStatus::queue_counter));
-        let over = new.filter(|status| status.has_final_outcome() && status.dependents > 0);
-        match (new, over) {
-            (_, Some(status)) => {
+        match new {
+            Some(status) if status.has_final_outcome() && status.dependents > 0 => {
                 self.release_dependents(id, status)?;
-                let mut status = status.clone();
-                status.dependents = 0;
-                self.put(&Key::Status(id), &status);
+                self.put(&Key::Status(id), &TaskStatus { dependents: 0, ..status.clone() });
             }
-            (Some(status), None) => self.put(&Key::Status(id), status),
-            (None, None) => self.delete(&Key::Status(id)),
+            Some(status) => self.put(&Key::Status(id), status),
+            None => self.delete(&Key::Status(id)),
         }
         self.update_calendar_uses(id, old, new);
         let [needed_before, needed] = [old, new].map(|status| status.map(|status| needed_by_keys(id, status)));
@@ -173,17 +170,25 @@ impl ApplyContext<'_> {
         if old.is_some_and(TaskStatus::is_unfinished_unique) && !new.is_some_and(TaskStatus::is_unfinished_unique) {
             self.leave_unique_tasks(id)?;
         }
-        let waits = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::Waiting(..))));
-        self.meta.waiting = self.meta.waiting + waits(&after) - waits(&before);
-        let is_over = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::EndedTask(..))));
-        self.meta.ended_tasks = self.meta.ended_tasks + is_over(&after) - is_over(&before);
-        let is_kept = |key: &Option<Key<'_>>| u64::from(matches!(key, Some(Key::NamedEndedTask(..))));
-        self.meta.named_ended_tasks = self.meta.named_ended_tasks + is_kept(&after) - is_kept(&before);
+        for (key, change) in [(after, 1), (before, -1)] {
+            let count = match key {
+                Some(Key::Waiting(..)) => &mut self.meta.waiting,
+                Some(Key::EndedTask(..)) => &mut self.meta.ended_tasks,
+                Some(Key::NamedEndedTask(..)) => &mut self.meta.named_ended_tasks,
+                _ => continue,
+            };
+            *count = count.wrapping_add_signed(change);
+        }
         self.meta.tasks = self.meta.tasks + u64::from(new.is_some()) - u64::from(old.is_some());
         if old.map(|s| (s.state, s.next)) != new.map(|s| (s.state, s.next)) {
             self.emit_effect(LeaderHint::TaskChanged { task: id });
         }
         Ok(())
+    }
+
+    /// Replaces the stored status of a task.
+    pub(super) fn update_status(&mut self, id: TaskId, old: &TaskStatus, new: &TaskStatus) -> Result<(), StorageFault> {
+        self.set_status(id, Some(old), Some(new))
     }
 
     /// Reads the status of a task, lets `change` work on it, and writes it back.
@@ -195,19 +200,11 @@ impl ApplyContext<'_> {
         let old = self.status(id)?;
         let mut status = old.clone();
         change(self, &mut status)?;
-        Ok(self.set_status(id, Some(&old), Some(&status))?)
+        Ok(self.update_status(id, &old, &status)?)
     }
 
     pub(super) fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {
-        if before == after {
-            return;
-        }
-        if let Some(key) = before {
-            self.delete(key);
-        }
-        if let Some(key) = after {
-            self.put_index_key(key);
-        }
+        self.move_keys(before.as_slice(), after.as_slice());
     }
 
     fn move_keys(&mut self, before: &[Key<'_>], after: &[Key<'_>]) {
@@ -240,16 +237,9 @@ impl ApplyContext<'_> {
             return;
         };
         for (list, (before, after)) in TaskList::ALL.into_iter().zip(before.into_iter().zip(after)) {
-            if before == after {
-                continue;
-            }
             for namespace in [None, Some(status.namespace.as_str())] {
-                if let Some(at) = before {
-                    self.delete(&Key::Listed(list, namespace, at, id));
-                }
-                if let Some(at) = after {
-                    self.put_key(&Key::Listed(list, namespace, at, id));
-                }
+                let key = |at| Key::Listed(list, namespace, at, id);
+                self.move_key(&before.map(key), &after.map(key));
             }
             let count = match list {
                 TaskList::Failing => &mut self.meta.failing,
@@ -312,11 +302,16 @@ impl ApplyContext<'_> {
         self.update_group(old, new)
     }
 
+    /// Replaces a stored run.
+    pub(super) fn update_run(&mut self, old: &Run, new: &Run) -> Result<(), StorageFault> {
+        self.set_run(old.id, Some(old), Some(new))
+    }
+
     /// Returns the counter of a run. Children count until they end, and their parent before and after them.
     fn run_counter_mut(&mut self, run: &Run) -> Option<&mut u64> {
         Some(match run.state {
             RunState::Expanded => return None,
-            RunState::Finished | RunState::Failed | RunState::Terminated if run.child.is_some() => return None,
+            state if state.is_terminal() && run.child.is_some() => return None,
             RunState::Pending(Ready) => &mut self.meta.ready,
             RunState::Pending(_) => &mut self.meta.delayed,
             RunState::Assigned { .. } | RunState::Running { .. } => &mut self.meta.running,

@@ -51,10 +51,10 @@ mod worker;
 
 use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
 use crate::error::{Rejection, StorageFault};
-use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
-use crate::session::JournalPosition;
+use crate::ids::TaskId;
 use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
+use complete::AttemptReport;
 pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
 pub use session::decide_held_attempt_action;
@@ -128,12 +128,11 @@ fn execute(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply
 }
 
 fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Reply, HandlerError> {
-    let by = ctx.by.clone();
     match &item.command {
-        Command::Submit { spec, policy, first } => submit::submit(ctx, &by, (spec, policy), *first),
-        Command::Dequeue { task, kill } => dequeue::dequeue(ctx, &by, task, *kill),
+        Command::Submit { spec, policy, first } => submit::submit(ctx, spec, policy, *first),
+        Command::Dequeue { task, kill } => dequeue::dequeue(ctx, task, *kill),
         Command::Move { task, generation, schedule, next, due } => {
-            move_task::move_task(ctx, task, *generation, schedule, (*next, due.as_ref()))
+            move_task::move_task(ctx, task, *generation, schedule, *next, due.as_ref())
         }
         Command::Trigger { task, params } => trigger::trigger(ctx, item, task, params),
         Command::Retry { run } => retry::retry(ctx, *run),
@@ -153,17 +152,17 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::Assign { items } => assign::assign(ctx, items),
         Command::AssignSubmitted { session } => assign::assign_run_of_submitted_task(ctx, *session),
         Command::Grant { run, token, session, position } => assign::grant(ctx, *run, *token, *session, *position),
-        Command::Complete { run, token, session, position, result } => {
-            complete::complete(ctx, &attempt_report(*run, *token, *session, *position), result)
+        &Command::Complete { run, token, session, position, ref result } => {
+            complete::complete(ctx, &AttemptReport { run, token, session, position }, result)
         }
-        Command::Nack { run, token, session, reason } => {
-            complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, None), reason, false)
+        &Command::Nack { run, token, session, ref reason } => {
+            complete::requeue_unstarted_run(ctx, &AttemptReport { run, token, session, position: None }, reason, false)
         }
-        Command::NotStarted { run, token, session, position, reason } => {
-            complete::requeue_unstarted_run(ctx, &attempt_report(*run, *token, *session, *position), reason, true)
+        &Command::NotStarted { run, token, session, position, ref reason } => {
+            complete::requeue_unstarted_run(ctx, &AttemptReport { run, token, session, position }, reason, true)
         }
-        Command::Resolve { run, resolution } => resolve::resolve_lost_run(ctx, &by, *run, *resolution),
-        Command::ResetClock { to } => clock::reset(ctx, &by, *to),
+        Command::Resolve { run, resolution } => resolve::resolve_lost_run(ctx, *run, *resolution),
+        Command::ResetClock { to } => clock::reset(ctx, *to),
         Command::SetZoneData { version } => {
             ctx.meta.zone_data.clone_from(version);
             Ok(Reply::Done)
@@ -204,7 +203,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::SessionExpire { session, bound, silent_ms } => session::expire(ctx, *session, *bound, *silent_ms),
         Command::SessionAbandon { session } => session::abandon(ctx, *session),
         Command::SessionClose { session, bound, kept } => session::close(ctx, *session, *bound, kept),
-        Command::DrainWorker { worker, note } => worker::drain(ctx, &by, worker, note),
+        Command::DrainWorker { worker, note } => worker::drain(ctx, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),
         Command::ForgetWorker { worker } => worker::forget(ctx, worker),
         Command::Expand { run, generation, workers } => children::expand(ctx, *run, *generation, workers),
@@ -212,10 +211,10 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             needs::release(ctx, *run, *generation, *time_before_jitter, needed)
         }
         Command::Backfill { task, generation, times, at_once, repeat } => {
-            backfill::backfill(ctx, item, task, *generation, times, (*at_once, *repeat))
+            backfill::backfill(ctx, item, task, *generation, times, *at_once, *repeat)
         }
         Command::Update { task, generation, spec, policy, next, due } => {
-            update::update(ctx, task, *generation, (spec, policy), (*next, due.as_ref()))
+            update::update(ctx, task, *generation, spec, policy, *next, due.as_ref())
         }
         Command::Configure { set, unset } => configure::configure(ctx, set, unset),
         Command::DeleteHistory { task, runs, lines_before } => history::delete(ctx, task, runs, *lines_before),
@@ -223,7 +222,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             retain::apply_retention(ctx, expired, oldest, *requests_until)
         }
         Command::SetCalendar { namespace, name, calendar, generation } => {
-            calendar::set(ctx, (namespace, name), calendar, *generation)
+            calendar::set(ctx, namespace, name, calendar, *generation)
         }
         Command::DeleteCalendar { namespace, name, generation } => calendar::delete(ctx, namespace, name, *generation),
         Command::SearchedAgain { task, generation, next } => {
@@ -235,24 +234,13 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
         Command::Problems { open, close, review } => problems::update(ctx, open, close, review),
         Command::DismissProblem(id) => problems::dismiss(ctx, id),
-        Command::SettleQueue { namespace, queue, retry, until } => {
-            queue::settle(ctx, (namespace, queue), *retry, *until)
-        }
+        Command::SettleQueue { namespace, queue, retry, until } => queue::settle(ctx, namespace, queue, *retry, *until),
         Command::Upgrade { level, now } => upgrade::upgrade(ctx, *level, *now),
         Command::Restored { message, skipped_ids } => upgrade::mark_restored(ctx, message, *skipped_ids),
         Command::SourceRead { namespace, name, generation, problem } => {
-            calendar::record_source_fetch_attempt(ctx, (namespace, name), *generation, problem.as_deref())
+            calendar::record_source_fetch_attempt(ctx, namespace, name, *generation, problem.as_deref())
         }
     }
-}
-
-fn attempt_report(
-    run: RunId,
-    token: AttemptToken,
-    session: SessionId,
-    position: Option<JournalPosition>,
-) -> complete::AttemptReport {
-    complete::AttemptReport { run, token, session, position }
 }
 
 #[cfg(test)]

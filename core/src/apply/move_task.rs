@@ -14,7 +14,8 @@ pub(super) fn move_task(
     task: &TaskRef,
     generation: u64,
     schedule: &Schedule,
-    (next, due): (NextRun, Option<&DueOccurrences>),
+    next: NextRun,
+    due: Option<&DueOccurrences>,
 ) -> Result<Reply, HandlerError> {
     let id = ctx.resolve_task_ref(task)?;
     let old = ctx.status(id)?;
@@ -30,7 +31,7 @@ pub(super) fn move_task(
     status.generation += 1;
     record_due_occurrences(ctx, id, &mut status, due)?;
     reschedule(ctx, id, &mut status, schedule, Default::default(), next)?;
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, task.spec.name, &status))
 }
 

@@ -51,7 +51,7 @@ pub(super) fn release(
         Some(reason) => ctx.end_run(&mut status, &old, run, RunState::Failed, reason)?,
         None => ctx.store_needs(&mut status, &old, run)?,
     }
-    ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+    ctx.update_status(id.task, &old_status, &status)?;
     Ok(Reply::Done)
 }
 
@@ -77,7 +77,8 @@ impl ApplyContext<'_> {
     pub(super) fn check_needs(
         &self,
         id: TaskId,
-        (spec, policy): (&TaskSpec, &Policy),
+        spec: &TaskSpec,
+        policy: &Policy,
         old: Option<(&TaskSpec, &Policy)>,
     ) -> Result<(), HandlerError> {
         let refuse = |field: &str, problem: String| Err(Rejection::invalid(field, problem).into());
@@ -172,7 +173,7 @@ impl ApplyContext<'_> {
         if is_released && !self.defer_if_overlapping(status, &mut run)? {
             run.state = self.state_for_due_run(status, &run)?;
         }
-        self.set_run(run.id, Some(old), Some(&run))
+        self.update_run(old, &run)
     }
 
     /// Whether a task has needs, and each of its live runs waits for them.
@@ -257,7 +258,7 @@ impl ApplyContext<'_> {
             status.policy.needs.iter_mut().filter(|name| *name == from).for_each(|name| name.clone_from(to));
             task.spec.policy.set("needs", &status.policy.needs.join(","))?;
             self.put(&Key::Task(id), &task);
-            self.set_status(id, Some(&old), Some(&status))?;
+            self.update_status(id, &old, &status)?;
         }
         Ok(())
     }

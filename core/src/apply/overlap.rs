@@ -84,13 +84,13 @@ impl ApplyContext<'_> {
             status.remove_live_run(old.id.number);
             insert_sorted(&mut status.deferred, old.id.number);
             new.state = RunState::Pending(Deferred);
-            self.set_run(old.id, Some(old), Some(&new))?;
+            self.update_run(old, &new)?;
             return self.release_next_deferred_run(status, old.id.task);
         }
         if !self.defer_if_overlapping(status, &mut new)? {
             new.state = self.state_for_due_run(status, old)?;
         }
-        self.set_run(old.id, Some(old), Some(&new))
+        self.update_run(old, &new)
     }
 
     /// Releases the next deferred run if no other run is in its way: the oldest regular one, or else the oldest.
@@ -118,7 +118,7 @@ impl ApplyContext<'_> {
         status.deferred.retain(|number| *number != old.id.number);
         status.held_up_at = status.held_up_at.map(|_| self.now());
         self.release_run(status, &mut new)?;
-        self.set_run(old.id, Some(old), Some(&new))
+        self.update_run(old, &new)
     }
 
     /// Applies a changed overlap policy to the runs that wait.
@@ -129,7 +129,7 @@ impl ApplyContext<'_> {
             let mut new = old.clone();
             let is_due = matches!(old.state, RunState::Pending(Ready | Blocked | Paused | Successor));
             if is_due && self.defer_if_overlapping(status, &mut new)? {
-                self.set_run(old.id, Some(&old), Some(&new))?;
+                self.update_run(&old, &new)?;
             }
         }
         for number in status.deferred.clone() {

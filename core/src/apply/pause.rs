@@ -33,7 +33,7 @@ pub(super) fn pause(
     status.pause = Some(Pause { note: note.to_owned(), until, since });
     status.generation += 1;
     pause_or_resume_runs(ctx, id, &status)?;
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, ctx.task(id)?.spec.name, &status))
 }
 
@@ -67,7 +67,7 @@ pub(super) fn resume(
         ctx.update_task_state(&mut status, None);
     }
     pause_or_resume_runs(ctx, id, &status)?;
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, task.spec.name, &status))
 }
 
@@ -83,9 +83,7 @@ fn pause_or_resume_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskS
             _ => false,
         };
         if changes {
-            let mut new = old.clone();
-            new.state = ctx.state_for_due_run(status, &old)?;
-            ctx.set_run(old.id, Some(&old), Some(&new))?;
+            ctx.advance_due_run(status, &old)?;
         }
     }
     Ok(())

@@ -159,7 +159,8 @@ impl ApplyContext<'_> {
             return self.announce_problem(Problem::new(id, report(1), self.now()));
         };
         problem.reports += 1;
-        (problem.report, problem.reported_at) = (report(problem.reports), self.now());
+        problem.report = report(problem.reports);
+        problem.reported_at = self.now();
         if problem.has_doubled() {
             return self.announce_problem(problem);
         }

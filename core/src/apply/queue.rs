@@ -18,7 +18,8 @@ use crate::time::Timestamp;
 /// closes nothing if it finds no failure.
 pub(super) fn settle(
     ctx: &mut ApplyContext<'_>,
-    (namespace, queue): (&str, &str),
+    namespace: &str,
+    queue: &str,
     retries: bool,
     until: Timestamp,
 ) -> Result<Reply, HandlerError> {
@@ -59,7 +60,7 @@ fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<b
     let mut status = old.clone();
     status.recent.failing_since = None;
     ctx.close_task_problems(id, &status)?;
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(false)
 }
 

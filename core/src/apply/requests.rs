@@ -3,7 +3,7 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::{CommandWithOrigin, Reply, StoredReply};
 use crate::config::Config;
-use crate::error::{Rejection, StorageFault};
+use crate::error::Rejection;
 use crate::ids::RequestKey;
 use crate::limits;
 use crate::schedule::format_duration;
@@ -66,7 +66,7 @@ fn count_request_key_against_quota(ctx: &mut ApplyContext<'_>, namespace: &str) 
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own.filter(|_| !ctx.caller.rights.reaches(namespace)).map_or(namespace, String::as_str).to_owned();
     let most = Config::read(&ctx.staged)?.request_keys_max();
-    if update_key_count(ctx, &charged, 1)? > most {
+    if ctx.add_to_count(&Key::KeyCount(&charged), 1)? > most {
         let what = format!(
             "namespace {charged:?} has used {most} request keys within {}, which is the maximum (setting request_keys_max)",
             format_duration(limits::CALLER_KEY_TTL_MS.unsigned_abs())
@@ -74,16 +74,4 @@ fn count_request_key_against_quota(ctx: &mut ApplyContext<'_>, namespace: &str) 
         return Err(Rejection::overloaded(what, 5000).into());
     }
     Ok(charged)
-}
-
-/// Changes the number of a namespace's request keys, and returns it.
-pub(super) fn update_key_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i64) -> Result<u64, StorageFault> {
-    let key = Key::KeyCount(namespace);
-    let count = ctx.get(&key)?.unwrap_or(0u64).saturating_add_signed(change);
-    if count == 0 {
-        ctx.delete(&key);
-    } else {
-        ctx.put(&key, &count);
-    }
-    Ok(count)
 }

@@ -1,7 +1,7 @@
 //! `Resolve`: sets the outcome of a lost run, or of one whose worker is silent.
 
 use super::complete::restore_lost_run;
-use super::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
 use super::runs::{InitialRunState, end_attempt};
 use super::session::is_lease_expired;
 use crate::command::Reply;
@@ -10,11 +10,9 @@ use crate::ledger::LedgerLineContent;
 use crate::reason::RunReason;
 use crate::run::WaitReason::{Deferred, Delayed, Paused, Ready};
 use crate::run::{AttemptEnd, LostRunOutcome, RunState};
-use crate::task::TaskState;
 
 pub(super) fn resolve_lost_run(
     ctx: &mut ApplyContext<'_>,
-    principal: &str,
     id: RunId,
     resolution: LostRunOutcome,
 ) -> Result<Reply, HandlerError> {
@@ -30,18 +28,16 @@ pub(super) fn resolve_lost_run(
     };
     let old_status = ctx.status(id.task)?;
     let mut status = old_status.clone();
-    let reason = RunReason::Resolved { outcome: resolution, by: principal.to_owned() };
+    let reason = RunReason::Resolved { outcome: resolution, by: ctx.by.clone() };
     let mut new = old.clone();
     end_attempt(&mut new, token, AttemptEnd::Resolved);
-    let fact = LedgerLineContent::Resolved { run: id, resolution, principal: principal.to_owned() };
+    let fact = LedgerLineContent::Resolved { run: id, resolution, principal: ctx.by.clone() };
     ctx.append_ledger_line(id.task, &mut status, fact);
     match resolution {
         LostRunOutcome::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
         LostRunOutcome::Finished => ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?,
         LostRunOutcome::Retry => {
-            if status.state == TaskState::Terminated {
-                return Err(wrong_task_state(id.task, &status, "runs of a dequeued task cannot be retried").into());
-            }
+            reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
             new.reason = reason;
             new.stopping = None;
             new.tries_before = Some(new.tries);
@@ -68,11 +64,11 @@ pub(super) fn resolve_lost_run(
                 ctx.defer_if_overlapping(&mut status, &mut new)?;
             }
             restore_lost_run(&mut status, &new);
-            ctx.set_run(id, Some(&old), Some(&new))?;
+            ctx.update_run(&old, &new)?;
             ctx.release_next_deferred_run(&mut status, id.task)?;
             ctx.update_task_state(&mut status, None);
         }
     }
-    ctx.set_status(id.task, Some(&old_status), Some(&status))?;
+    ctx.update_status(id.task, &old_status, &status)?;
     Ok(Reply::Run { run: Some(id), task: id.task })
 }

@@ -4,7 +4,6 @@
 //! that is due in the index of expiries, so the janitor does not come back for them.
 
 use super::ctx::{ApplyContext, HandlerError};
-use super::requests::update_key_count;
 use crate::command::Reply;
 use crate::config::Config;
 use crate::error::StorageFault;
@@ -58,7 +57,7 @@ fn prune_task(ctx: &mut ApplyContext<'_>, id: TaskId, too_many: bool) -> Result<
     if status == old {
         return Ok(false);
     }
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(true)
 }
 
@@ -81,7 +80,7 @@ fn expire_runs(
         let numbers = ctx.ended_run_numbers(id, outcome, next, RUNS_PER_PAGE)?;
         let mut is_done = numbers.len() < RUNS_PER_PAGE;
         for number in numbers {
-            let run = ctx.ended_run(RunId::new(id, number))?;
+            let run = ctx.listed_run(RunId::new(id, number))?;
             // A needed run stays for another period. Later runs of other tasks pair with the newest occurrence.
             let is_newest = status.is_needed && status.last_scheduled == Some(run.scheduled_at);
             let ended_at = match run.ended_at.unwrap_or(until) {
@@ -94,7 +93,8 @@ fn expire_runs(
             if ended_at <= until {
                 let mut is_current = false;
                 for current in status.current.iter_mut().flatten().filter(|current| current.number == number) {
-                    (current.is_overdue, is_current) = (true, true);
+                    current.is_overdue = true;
+                    is_current = true;
                 }
                 if is_current {
                     let ended_at = Timestamp::MAX;
@@ -138,7 +138,7 @@ fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -
         }
     }
     if status.is_kept_for_name() {
-        return Ok(ctx.set_status(id, Some(old), Some(&status))?);
+        return Ok(ctx.update_status(id, old, &status)?);
     }
     for is_range in [false, true] {
         if status.outcome_records > 0 {
@@ -157,17 +157,17 @@ fn delete_ended_task(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskStatus) -
             if ctx.is_command_change_limit_reached() {
                 break;
             }
-            ctx.delete_run(&mut status, &ctx.ended_run(RunId::new(id, number))?)?;
+            ctx.delete_run(&mut status, &ctx.listed_run(RunId::new(id, number))?)?;
         }
     }
     if status.finished_kept > 0 || status.failed_kept > 0 || status.outcome_records > 0 || !status.lost.is_empty() {
         // More runs than one step deletes: a later step deletes the task.
-        return Ok(ctx.set_status(id, Some(old), Some(&status))?);
+        return Ok(ctx.update_status(id, old, &status)?);
     }
     for line in status.ledger_lines.saturating_sub(limits::LEDGER_LINES_MAX)..status.ledger_lines {
         ctx.delete(&Key::Ledger(id, line));
     }
-    ctx.set_status(id, Some(old), Some(&status))?;
+    ctx.update_status(id, old, &status)?;
     ctx.delete_task(id)
 }
 
@@ -189,7 +189,7 @@ fn prune_stored_replies(ctx: &mut ApplyContext<'_>, until: Timestamp) -> Result<
     more |= expired.len() == limits::ITEMS_PER_COMMAND_MAX;
     for (expiry, value) in expired {
         let charged: String = decode_record(Table::Requests, &expiry, &value)?;
-        update_key_count(ctx, &charged, -1)?;
+        ctx.add_to_count(&Key::KeyCount(&charged), -1)?;
         if let Some(key) = Key::request_key_from_expiry(&expiry) {
             ctx.staged.delete(Table::Requests, key);
         }

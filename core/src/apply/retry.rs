@@ -1,6 +1,6 @@
 //! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting one.
 
-use super::ctx::{ApplyContext, HandlerError, wrong_run_state, wrong_task_state};
+use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
 use super::runs::InitialRunState;
 use crate::command::Reply;
 use crate::error::StorageFault;
@@ -8,7 +8,7 @@ use crate::ids::{RunId, TaskId};
 use crate::reason::{RequeueReason, RunReason};
 use crate::run::WaitReason::{Deferred, Delayed};
 use crate::run::{AttemptEnd, Run, RunState};
-use crate::task::{RetryPolicy, TaskState, TaskStatus};
+use crate::task::{RetryPolicy, TaskStatus};
 
 pub(super) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
     let old_run = ctx.run(id)?;
@@ -17,7 +17,7 @@ pub(super) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
     let reply = Reply::Run { run: Some(id), task: id.task };
     if matches!(old_run.state, RunState::Pending(Delayed { .. })) {
         ctx.end_delay(&mut status, &old_run)?;
-        ctx.set_status(id.task, Some(&old), Some(&status))?;
+        ctx.update_status(id.task, &old, &status)?;
         return Ok(reply);
     }
     if let Some(parent) = old_run.parent() {
@@ -27,9 +27,7 @@ pub(super) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
         let expected = "only a FAILED, TERMINATED or delayed run can be retried; use `resolve` for a LOST one";
         return Err(wrong_run_state(&old_run, expected).into());
     }
-    if old.state == TaskState::Terminated {
-        return Err(wrong_task_state(id.task, &old, "runs of a dequeued task cannot be retried").into());
-    }
+    reject_if_dequeued(id.task, &old, "runs of a dequeued task cannot be retried")?;
     if !old.uses_task_quota() {
         ctx.require_task_quota(&old.namespace)?;
     }
@@ -53,11 +51,11 @@ pub(super) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, Hand
             RunState::Pending(Deferred)
         }
     };
-    ctx.set_run(id, Some(&old_run), Some(&run))?;
+    ctx.update_run(&old_run, &run)?;
     status.failed = status.failed.saturating_sub(1);
     status.failed_kept = status.failed_kept.saturating_sub(1);
     ctx.update_task_state(&mut status, None);
-    ctx.set_status(id.task, Some(&old), Some(&status))?;
+    ctx.update_status(id.task, &old, &status)?;
     Ok(reply)
 }
 
@@ -94,7 +92,7 @@ pub(super) fn apply_changed_tries(
             let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
             *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
         }
-        ctx.set_run(id, Some(&old), Some(&new))?;
+        ctx.update_run(&old, &new)?;
     }
     Ok(())
 }

@@ -153,7 +153,7 @@ impl ApplyContext<'_> {
         new.stopping = None;
         new.reason = reason;
         new.ended_at = Some(self.now());
-        self.set_run(new.id, Some(old), Some(&new))?;
+        self.update_run(old, &new)?;
         let now = self.now();
         let shows_health = status.shows_health(old);
         if shows_health {
@@ -241,7 +241,7 @@ impl ApplyContext<'_> {
                 Some(run) if excess == 1 && is_listed(&run) => vec![run],
                 _ => {
                     let numbers = self.ended_run_numbers(ended.task, outcome, oldest.number, excess)?;
-                    let read = |number| self.ended_run(RunId::new(ended.task, number));
+                    let read = |number| self.listed_run(RunId::new(ended.task, number));
                     numbers.into_iter().map(read).collect::<Result<_, _>>()?
                 }
             };
@@ -271,12 +271,6 @@ impl ApplyContext<'_> {
         let (from, to) = keys::EndedOfTask::with(task).with(outcome).starting_at(first);
         let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
         keys.iter().map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number)).collect()
-    }
-
-    /// Returns a run that an index of ended runs lists.
-    pub(super) fn ended_run(&self, id: RunId) -> Result<Run, StorageFault> {
-        let run = self.find_run(id)?;
-        run.ok_or_else(|| StorageFault::Inconsistent(format!("ended run {id} has no record")))
     }
 
     /// Deletes the record of an ended run, with its children. The caller writes `status`.
@@ -313,7 +307,7 @@ impl ApplyContext<'_> {
             return self.end_run(status, old, old.clone(), stop.end_state(), reason);
         }
         if old.stopping.is_none() {
-            self.set_run(old.id, Some(old), Some(&Run { stopping: Some(stop), reason, ..old.clone() }))?;
+            self.update_run(old, &Run { stopping: Some(stop), reason, ..old.clone() })?;
         }
         let Some((token, session)) = attempt else {
             return self.stop_parent(status, old, stop);
@@ -389,13 +383,16 @@ pub(super) fn begin_attempt(
     token: AttemptToken,
     session: &Session,
     policy: &Policy,
-    (lease_ms, is_prefetched): (u64, bool),
+    lease_ms: u64,
+    is_prefetched: bool,
     now: Timestamp,
 ) {
     run.attempts_count += 1;
     run.tries += 1;
     run.assigned_at.get_or_insert(now);
-    (run.started_at, run.ran_ms, run.exit_code) = (None, None, None);
+    run.started_at = None;
+    run.ran_ms = None;
+    run.exit_code = None;
     run.output_tail = Vec::new();
     if run.attempts.len() == limits::ATTEMPTS_KEPT_MAX {
         run.attempts.remove(0);

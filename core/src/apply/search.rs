@@ -22,6 +22,6 @@ pub(super) fn store_search_result(
     let mut status = old.clone();
     status.next = next;
     ctx.update_task_state(&mut status, None);
-    ctx.set_status(id, Some(&old), Some(&status))?;
+    ctx.update_status(id, &old, &status)?;
     Ok(task_reply(id, None, &status))
 }

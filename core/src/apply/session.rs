@@ -74,7 +74,7 @@ pub(super) fn open(
     for (run, token) in held.iter().take(limits::SESSION_ATTEMPT_TOKENS_MAX) {
         let mut found = ctx.find_run(*run)?;
         if let Some(found) = &mut found {
-            resume_lost_attempt(ctx, found, *token, (id, &session))?;
+            resume_lost_attempt(ctx, found, *token, id, &session)?;
         }
         let disposition = decide_held_attempt_action(found.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
@@ -88,7 +88,8 @@ fn resume_lost_attempt(
     ctx: &mut ApplyContext<'_>,
     run: &mut Run,
     token: AttemptToken,
-    (id, session): (SessionId, &Session),
+    id: SessionId,
+    session: &Session,
 ) -> Result<(), HandlerError> {
     let is_own = run.attempts.last().is_some_and(|last| {
         (last.token, last.journal) == (token, session.journal) && last.has_expired() && !last.at_most_once
@@ -111,11 +112,13 @@ fn resume_lost_attempt(
     let old = run.clone();
     run.take_back_loss(token);
     run.state = RunState::Running { token, session: id };
-    (run.tries, run.has_left_group, run.reason) = (run.tries + 1, false, RunReason::None);
+    run.tries += 1;
+    run.has_left_group = false;
+    run.reason = RunReason::None;
     if let Some(last) = run.attempts.last_mut() {
         last.ended = None;
     }
-    Ok(ctx.set_run(run.id, Some(&old), Some(run))?)
+    Ok(ctx.update_run(&old, run)?)
 }
 
 /// Settles the name of a session. A name stays with its holder unless the caller could have been that worker.

@@ -73,7 +73,7 @@ fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> R
                 _ => SpoolFailure::Run(reason_against_manual_run(&old, &reject)),
             };
             ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed(failure));
-            ctx.set_status(id, Some(&old), Some(&status))?;
+            ctx.update_status(id, &old, &status)?;
             Ok(())
         }
         Err(fault) => Err(fault),
@@ -92,15 +92,14 @@ fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRu
 
 fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
-    let old = ctx.status(id)?;
-    let mut status = old.clone();
-    ctx.refresh_parent_names(id, &status.waits_for)?;
-    submit::queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
-    if status.pause.is_none() {
-        ctx.update_task_state(&mut status, None);
-    }
-    ctx.set_status(id, Some(&old), Some(&status))?;
-    Ok(())
+    ctx.change_status(id, |ctx, status| {
+        ctx.refresh_parent_names(id, &status.waits_for)?;
+        submit::queue_task(ctx, id, status, &task.spec.schedule, next)?;
+        if status.pause.is_none() {
+            ctx.update_task_state(status, None);
+        }
+        Ok(())
+    })
 }
 
 /// Deletes operations. With an `enqueue`, also deletes its task.

@@ -27,14 +27,14 @@ struct NewTask<'a> {
 
 pub(super) fn submit(
     ctx: &mut ApplyContext<'_>,
-    principal: &str,
-    (spec, policy): (&TaskSpec, &Policy),
+    spec: &TaskSpec,
+    policy: &Policy,
     first: NextRun,
 ) -> Result<Reply, HandlerError> {
     ctx.require_task_channels(policy)?;
     let id = TaskId(ctx.meta.last_task + 1);
-    ctx.check_needs(id, (spec, policy), None)?;
-    if let Some(reply) = ctx.claim_name(id, (spec, policy), first)? {
+    ctx.check_needs(id, spec, policy, None)?;
+    if let Some(reply) = ctx.claim_name(id, spec, policy, first)? {
         return Ok(reply);
     }
     // After the name: the tasks of a file that is applied again exist, and need no quota.
@@ -50,7 +50,8 @@ pub(super) fn submit(
         }
     }
     ctx.meta.last_task = id.0;
-    let task = NewTask { spec, created_at: ctx.now(), by: principal, trace: ctx.trace, change: None };
+    let by = ctx.by.clone();
+    let task = NewTask { spec, created_at: ctx.now(), by: &by, trace: ctx.trace, change: None };
     ctx.put(&Key::Task(id), &task);
     for (label, value) in &spec.labels {
         ctx.put_key(&Key::Label(&spec.namespace, label, value, id));
@@ -62,7 +63,7 @@ pub(super) fn submit(
     }
     if ctx.is_spooling() {
         ctx.set_status(id, None, Some(&status))?;
-        ctx.spool(principal, SpoolAction::Enqueue(id));
+        ctx.spool(SpoolAction::Enqueue(id));
     } else {
         queue_task(ctx, id, &mut status, &spec.schedule, first)?;
         ctx.set_status(id, None, Some(&status))?;
@@ -125,15 +126,19 @@ pub(super) fn task_reply(id: TaskId, name: Option<String>, status: &TaskStatus) 
     }
 }
 
+/// Adds the names of the tasks that depend on a task to its reply.
+pub(super) fn with_dependents(mut reply: Reply, names: Vec<String>) -> Reply {
+    if let Reply::Task { dependents, .. } = &mut reply {
+        *dependents = names;
+    }
+    reply
+}
+
 impl ApplyContext<'_> {
     /// Appends an operation to the spool.
-    pub(super) fn spool(&mut self, principal: &str, action: SpoolAction) {
-        let op = crate::command::SpoolOp {
-            accepted_at: self.now(),
-            principal: principal.to_owned(),
-            trace: self.trace,
-            action,
-        };
+    pub(super) fn spool(&mut self, action: SpoolAction) {
+        let op =
+            crate::command::SpoolOp { accepted_at: self.now(), principal: self.by.clone(), trace: self.trace, action };
         self.put(&Key::Spool(self.meta.spool_tail), &op);
         self.meta.spool_tail += 1;
         if self.meta.shutdown.is_none() {

@@ -248,7 +248,8 @@ fn repeat_until_done(state: &mut State, command: &Command, changes_max: usize) -
             panic!("{reply:?}");
         };
         assert!(count > 0, "each entry makes progress");
-        (done, entries) = (done + count, entries + 1);
+        done += count;
+        entries += 1;
         if !more {
             return (done, entries);
         }

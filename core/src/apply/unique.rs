@@ -27,7 +27,8 @@ impl ApplyContext<'_> {
     pub(super) fn claim_name(
         &mut self,
         id: TaskId,
-        (spec, policy): (&TaskSpec, &Policy),
+        spec: &TaskSpec,
+        policy: &Policy,
         first: NextRun,
     ) -> Result<Option<Reply>, HandlerError> {
         let Some(name) = &spec.name else { return Ok(None) };
@@ -54,7 +55,7 @@ impl ApplyContext<'_> {
                         IfExists::Keep if !has_expired => Ok(Some(task_reply(last, spec.name.clone(), &status))),
                         // Only admins may change these tasks.
                         _ if status.queue.as_deref() == Some(NODE_QUEUE) => Err(taken(last).into()),
-                        _ => self.replace_waiting_task(last, (spec, policy), first).map(Some),
+                        _ => self.replace_waiting_task(last, spec, policy, first).map(Some),
                     };
                 }
             }
@@ -79,10 +80,11 @@ impl ApplyContext<'_> {
     fn replace_waiting_task(
         &mut self,
         id: TaskId,
-        (spec, policy): (&TaskSpec, &Policy),
+        spec: &TaskSpec,
+        policy: &Policy,
         first: NextRun,
     ) -> Result<Reply, HandlerError> {
-        update(self, &TaskRef::Id(id), self.status(id)?.generation, (spec, policy), (None, None))?;
+        update(self, &TaskRef::Id(id), self.status(id)?.generation, spec, policy, None, None)?;
         let old = self.status(id)?;
         let mut status = old.clone();
         if old.next != NextRun::Never || !old.is_busy() {
@@ -100,10 +102,10 @@ impl ApplyContext<'_> {
                     // It keeps its place, so that frequent calls do not starve it.
                     (None, state) => (run.scheduled_at, state),
                 };
-                self.set_run(run.id, Some(&run), Some(&new))?;
+                self.update_run(&run, &new)?;
             }
         }
-        self.set_status(id, Some(&old), Some(&status))?;
+        self.update_status(id, &old, &status)?;
         Ok(task_reply(id, spec.name.clone(), &status))
     }
 
@@ -142,8 +144,7 @@ impl ApplyContext<'_> {
         }
         for run in self.live_runs(other, &status)? {
             if run.state == RunState::Pending(Successor) {
-                let state = self.state_for_due_run(&status, &run)?;
-                self.set_run(run.id, Some(&run), Some(&Run { state, ..run.clone() }))?;
+                self.advance_due_run(&status, &run)?;
             }
         }
         Ok(())

@@ -5,7 +5,7 @@
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
 use super::move_task::{record_due_occurrences, reschedule};
-use super::submit::task_reply;
+use super::submit::{task_reply, with_dependents};
 use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId, TaskRef};
@@ -21,8 +21,10 @@ pub(super) fn update(
     ctx: &mut ApplyContext<'_>,
     task: &TaskRef,
     generation: u64,
-    (spec, policy): (&TaskSpec, &Policy),
-    (next, due): (Option<NextRun>, Option<&DueOccurrences>),
+    spec: &TaskSpec,
+    policy: &Policy,
+    next: Option<NextRun>,
+    due: Option<&DueOccurrences>,
 ) -> Result<Reply, HandlerError> {
     ctx.require_task_channels(policy)?;
     let id = ctx.resolve_task_ref(task)?;
@@ -49,7 +51,7 @@ pub(super) fn update(
         let problem = "cannot be added or removed, and its task cannot be renamed; enqueue a new one";
         return Err(Rejection::invalid("policy.if_exists", problem).into());
     }
-    ctx.check_needs(id, (spec, policy), Some((&stored.spec, &old.policy)))?;
+    ctx.check_needs(id, spec, policy, Some((&stored.spec, &old.policy)))?;
     ctx.rename_in_needs(&stored.spec, spec)?;
     let waits_for = resolve_new_parents(ctx, id, &old, spec, next.is_some())?;
     let mut status = old.clone();
@@ -80,12 +82,9 @@ pub(super) fn update(
     if !old.policy.needs.is_empty() {
         ctx.update_needs_of_runs(id, &mut status)?;
     }
-    ctx.set_status(id, Some(&old), Some(&status))?;
-    let mut reply = task_reply(id, task.spec.name, &status);
-    if is_renamed && let Reply::Task { dependents, .. } = &mut reply {
-        *dependents = ctx.dependent_names(id)?;
-    }
-    Ok(reply)
+    ctx.update_status(id, &old, &status)?;
+    let reply = task_reply(id, task.spec.name, &status);
+    Ok(if is_renamed { with_dependents(reply, ctx.dependent_names(id)?) } else { reply })
 }
 
 fn check_update(
@@ -174,9 +173,7 @@ fn update_name_and_label_indexes(ctx: &mut ApplyContext<'_>, id: TaskId, old: &T
 fn requeue_waiting_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
     for number in status.live.iter().chain(&status.deferred) {
         let id = RunId::new(task, *number);
-        let Some(old) = ctx.find_run(id)? else {
-            return Err(StorageFault::Inconsistent(format!("live run {id} has no record")));
-        };
+        let old = ctx.listed_run(id)?;
         if !old.state.is_pending() {
             continue;
         }

@@ -11,12 +11,7 @@ use crate::tables::{Key, keys};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.
-pub(super) fn drain(
-    ctx: &mut ApplyContext<'_>,
-    principal: &str,
-    worker: &str,
-    note: &str,
-) -> Result<Reply, HandlerError> {
+pub(super) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Result<Reply, HandlerError> {
     if is_drained(ctx, worker)? {
         return Ok(Reply::Done);
     }
@@ -33,7 +28,7 @@ pub(super) fn drain(
         .into());
     }
     let record =
-        DrainedWorker { worker: worker.to_owned(), since: ctx.now(), by: principal.to_owned(), note: note.to_owned() };
+        DrainedWorker { worker: worker.to_owned(), since: ctx.now(), by: ctx.by.clone(), note: note.to_owned() };
     ctx.put(&Key::Drained(worker), &record);
     if let Some(id) = ctx.get(&Key::Worker(worker))?
         && let Some(session) = ctx.get(&Key::Session(id))?

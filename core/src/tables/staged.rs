@@ -69,7 +69,8 @@ pub struct StagedView<V: ?Sized> {
 impl<V: View + ?Sized> StagedView<V> {
     /// Begins an entry: [`written`](Self::changes_hash) and [`changes`](Self::change_count) cover the changes from here on.
     pub(crate) fn begin_entry(&mut self) {
-        (self.written, self.changes) = (0, 0);
+        self.written = 0;
+        self.changes = 0;
         self.savepoint();
     }
 

@@ -544,7 +544,8 @@ mod tests {
     fn delivery_guarantee_depends_on_action_and_tries() {
         let settled = |(delivery, site), pairs: &[(&str, &str)], tries_of_cluster| {
             let mut task = task(pairs);
-            (task.action.delivery, task.action.site) = (delivery, site);
+            task.action.delivery = delivery;
+            task.action.site = site;
             let mut cluster = Policy::default();
             cluster.tries.max = tries_of_cluster;
             task.resolve_policy(&cluster).map(|policy| policy.delivery.unwrap())

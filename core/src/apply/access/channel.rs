@@ -16,7 +16,9 @@ use crate::text::closest_match;
 
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,
-    (name, format, destination): (&str, Format, &str),
+    name: &str,
+    format: Format,
+    destination: &str,
     version: u64,
     address: &EncryptedValue,
 ) -> Result<Reply, HandlerError> {
@@ -30,7 +32,7 @@ pub(super) fn set(
     let channel = Channel { name: name.to_owned(), format, destination: destination.to_owned(), changed_at: ctx.now() };
     ctx.put(&Key::Channel(name), &channel);
     ctx.close_problem(&ProblemId::new(ProblemKind::Undelivered, "", name), Incident::ChannelSet)?;
-    secret::store(ctx, (ADDRESS_NAMESPACE, name), version, address, &AllowList::ANY)
+    secret::store(ctx, ADDRESS_NAMESPACE, name, version, address, &AllowList::ANY)
 }
 
 /// Deletes a channel, unless it is a default. Tasks that name it fall back to the defaults.

@@ -1,10 +1,8 @@
-//! `Access`: changes of access records. Each change has its own file.
+//! `Access`: changes of access records. Tokens, rules of namespaces, secrets, channels and cluster keys are such records.
 
 mod add_key;
 mod calls_refused;
 mod channel;
-mod create_token;
-mod enter;
 mod key_stored;
 mod login;
 mod namespace;
@@ -23,20 +21,24 @@ use crate::tables::{Key, Table, View, keys};
 
 pub(super) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) -> Result<Reply, HandlerError> {
     let reply = match change {
-        AccessChange::CreateToken(token) => create_token::create(ctx, token),
+        AccessChange::CreateToken(token) => {
+            token.check()?;
+            Ok(ctx.add_token(&token.issue(ctx.now(), &ctx.by))?)
+        }
         AccessChange::RevokeToken { id } => revoke_token::revoke(ctx, *id),
         AccessChange::Login { hash, lifetime_ms } => login::login(ctx, *hash, *lifetime_ms),
-        AccessChange::Enter { node } => enter::enroll_node(ctx, *node),
+        // The node becomes a member later, with the cluster key that the leader gives it. That key is never in the log.
+        AccessChange::Enter { .. } => ctx.redeem_token().map(|_| Reply::Done),
         AccessChange::SetNamespace { namespace, rules, generation } => {
             namespace::set(ctx, namespace, rules, *generation)
         }
         AccessChange::DeleteNamespace { namespace } => namespace::delete(ctx, namespace),
         AccessChange::SetSecret { namespace, name, version, value, hosts } => {
-            secret::set(ctx, (namespace, name), *version, value, hosts)
+            secret::set(ctx, namespace, name, *version, value, hosts)
         }
         AccessChange::DeleteSecret { namespace, name } => secret::delete(ctx, namespace, name),
         AccessChange::SetChannel { name, format, destination, version, address } => {
-            channel::set(ctx, (name, *format, destination), *version, address)
+            channel::set(ctx, name, *format, destination, *version, address)
         }
         AccessChange::DeleteChannel { name } => channel::delete(ctx, name),
         AccessChange::AddKey { fingerprint, alone, revoke_tokens } => {
@@ -44,12 +46,12 @@ pub(super) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
         }
         AccessChange::KeyStored { node, epoch } => key_stored::record_key_stored(ctx, *node, *epoch),
         AccessChange::SealAgain { namespace, name, version, value } => {
-            seal_again::reencrypt_secret(ctx, (namespace, name), *version, value)
+            seal_again::reencrypt_secret(ctx, namespace, name, *version, value)
         }
         AccessChange::SetProvider { name, provider, secret } => provider::set(ctx, name, provider, secret.as_ref()),
         AccessChange::DeleteProvider { name } => provider::delete(ctx, name),
         AccessChange::SignOn { person, name, generation, hash, is_one_time } => {
-            provider::sign_on(ctx, (person, name), *generation, *hash, *is_one_time)
+            provider::sign_on(ctx, person, name, *generation, *hash, *is_one_time)
         }
         AccessChange::TokensUsed { ids } => tokens_used::record_token_use(ctx, ids),
         AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),

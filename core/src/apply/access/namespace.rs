@@ -1,7 +1,7 @@
 //! Sets and deletes the rules of namespaces, and counts their tasks.
 
 use crate::access::{Namespace, NamespaceRules};
-use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::tables::Key;
@@ -20,10 +20,7 @@ pub(super) fn set(
         ctx.require_channel("notify", channel)?;
     }
     let old: Option<Namespace> = ctx.get(&Key::Namespace(name))?;
-    let actual = old.as_ref().map_or(0, |old| old.generation);
-    if let Some(expected) = generation.filter(|expected| *expected != actual) {
-        return Err(Rejection::Changed { what: format!("namespace {name:?}"), expected, actual }.into());
-    }
+    require_unchanged("namespace", name, generation, old.as_ref().map_or(0, |old| old.generation))?;
     let most = limits::NAMESPACES_MAX;
     if old.is_none() {
         if ctx.meta.namespaces >= most {
@@ -49,10 +46,6 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
 }
 
 impl ApplyContext<'_> {
-    fn quota_task_count(&self, namespace: &str) -> Result<u64, StorageFault> {
-        Ok(self.get(&Key::TaskCount(namespace))?.unwrap_or(0))
-    }
-
     /// Rejects a new task if its namespace has the maximum number of tasks.
     pub(in crate::apply) fn require_task_quota(&self, namespace: &str) -> Result<(), HandlerError> {
         if self.meta.namespaces == 0 {
@@ -60,7 +53,7 @@ impl ApplyContext<'_> {
         }
         let most = NamespaceRules::read(&self.staged, namespace)?.tasks_max;
         match most {
-            Some(most) if self.quota_task_count(namespace)? >= most => Err(Rejection::overloaded(
+            Some(most) if self.get(&Key::TaskCount(namespace))?.unwrap_or(0u64) >= most => Err(Rejection::overloaded(
                 format!(
                     "namespace {namespace:?} has {most} tasks that have a name or have not ended, which is its maximum; \
                      dequeue some, because a task with a name stays after its end"
@@ -79,16 +72,9 @@ impl ApplyContext<'_> {
         new: Option<&TaskStatus>,
     ) -> Result<(), StorageFault> {
         let counts = |status: Option<&TaskStatus>| status.is_some_and(TaskStatus::uses_task_quota);
-        let (before, after) = (counts(old), counts(new));
-        let Some(status) = new.or(old).filter(|_| before != after) else {
-            return Ok(());
-        };
-        let key = Key::TaskCount(&status.namespace);
-        let count = self.quota_task_count(&status.namespace)? + u64::from(after) - u64::from(before);
-        if count == 0 {
-            self.delete(&key);
-        } else {
-            self.put(&key, &count);
+        let change = i64::from(counts(new)) - i64::from(counts(old));
+        if let Some(status) = new.or(old).filter(|_| change != 0) {
+            self.add_to_count(&Key::TaskCount(&status.namespace), change)?;
         }
         Ok(())
     }

@@ -1,11 +1,11 @@
 //! Sets and deletes identity providers, and creates the tokens of people who have signed on.
 
-use super::secret::check_size;
+use super::secret::{check_size, remove_if_present};
 use crate::access::{
     AccessToken, AllowList, EncryptedValue, NewToken, Person, Principal, Provider, Rights, Secret, TokenExchangeTerms,
     denied_error,
 };
-use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::tables::{Key, Table, View, decode_trailing_number, keys};
@@ -20,14 +20,14 @@ pub(super) fn set(
     new.check(name)?;
     secret.map_or(Ok(()), check_size)?;
     let old: Provider = ctx.get(&Key::Provider(name))?.unwrap_or_default();
-    require_generation(name, &old, new.generation.wrapping_sub(1))?;
+    require_unchanged("provider", name, Some(new.generation.wrapping_sub(1)), old.generation)?;
     let most = limits::PROVIDERS_MAX;
     if old.generation == 0 && keys::Provider::prefix().scan(&ctx.staged, most)?.len() >= most {
         return Err(Rejection::invalid("name", format!("there are {most} providers, which is the maximum")).into());
     }
     let is_same_client = old.is_same_client(new);
     if secret.is_some() || !is_same_client {
-        delete_secret(ctx, name)?;
+        remove_if_present(ctx, Provider::SECRET_NAMESPACE, name)?;
     }
     if let Some(value) = secret {
         let secret = Secret {
@@ -56,7 +56,7 @@ pub(super) fn set(
 pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, HandlerError> {
     find(ctx, name)?;
     ctx.delete(&Key::Provider(name));
-    delete_secret(ctx, name)?;
+    remove_if_present(ctx, Provider::SECRET_NAMESPACE, name)?;
     revoke_tokens(ctx, name, |_| true)?;
     Ok(Reply::Done)
 }
@@ -64,7 +64,8 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
 /// Creates the token of a person. The node that proposes this has checked the ID token against this generation of the provider.
 pub(super) fn sign_on(
     ctx: &mut ApplyContext<'_>,
-    (person, name): (&Person, &str),
+    person: &Person,
+    name: &str,
     generation: u64,
     hash: [u8; 32],
     is_one_time: bool,
@@ -73,7 +74,7 @@ pub(super) fn sign_on(
     if matches!(ctx.caller.principal, Principal::Token(_)) {
         return Err(denied_error("only nodes sign people on, which have the cluster key").into());
     }
-    require_generation(&person.provider, &provider, generation)?;
+    require_unchanged("provider", &person.provider, Some(generation), provider.generation)?;
     validate::validate_name("subject", &person.subject)?;
     let grants = provider.matching_rules(&person.claims).map(|rule| rule.grant.clone());
     let (session_ms, wait_ms) = (limits::SESSION_LIFETIME_MS, limits::SIGN_ON_STEP_MS_MAX);
@@ -128,20 +129,4 @@ fn find(ctx: &ApplyContext<'_>, name: &str) -> Result<Provider, HandlerError> {
     validate::validate_name("name", name)?;
     let found = ctx.get(&Key::Provider(name))?;
     found.ok_or_else(|| Rejection::not_found(format!("provider {name:?}")).into())
-}
-
-fn require_generation(name: &str, provider: &Provider, expected: u64) -> Result<(), Rejection> {
-    if provider.generation == expected {
-        return Ok(());
-    }
-    Err(Rejection::Changed { what: format!("provider {name:?}"), expected, actual: provider.generation })
-}
-
-fn delete_secret(ctx: &mut ApplyContext<'_>, name: &str) -> Result<(), StorageFault> {
-    let key = Key::Secret(Provider::SECRET_NAMESPACE, name);
-    if ctx.get::<Secret>(&key)?.is_some() {
-        ctx.delete(&key);
-        ctx.meta.secrets -= 1;
-    }
-    Ok(())
 }

@@ -1,15 +1,16 @@
 //! Sets and deletes secrets.
 
 use crate::access::{AllowList, EncryptedValue, Secret};
-use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
-use crate::error::Rejection;
+use crate::error::{Rejection, StorageFault};
 use crate::tables::{Key, keys};
 use crate::{limits, validate};
 
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     version: u64,
     value: &EncryptedValue,
     hosts: &AllowList,
@@ -17,13 +18,14 @@ pub(super) fn set(
     validate::validate_name("namespace", namespace)?;
     validate::validate_name("name", name)?;
     hosts.check("hosts")?;
-    store(ctx, (namespace, name), version, value, hosts)
+    store(ctx, namespace, name, version, value, hosts)
 }
 
 /// Sets a secret, also in a namespace that the cluster reserves for itself.
 pub(super) fn store(
     ctx: &mut ApplyContext<'_>,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     version: u64,
     value: &EncryptedValue,
     hosts: &AllowList,
@@ -33,9 +35,7 @@ pub(super) fn store(
     let old: Option<Secret> = ctx.get(&key)?;
     let next = old.as_ref().map_or(0, |old| old.version) + 1;
     // The version is part of the encryption key.
-    if version != next {
-        return Err(version_conflict(name, version, next));
-    }
+    require_unchanged("secret", name, Some(version), next)?;
     if old.is_none() {
         let most = limits::SECRETS_MAX;
         let in_namespace = keys::Secret::with(namespace).scan(&ctx.staged, most)?.len();
@@ -58,13 +58,18 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) ->
 
 /// Deletes a secret, also in a namespace that the cluster reserves for itself.
 pub(super) fn remove(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<Reply, HandlerError> {
+    if remove_if_present(ctx, namespace, name)? { Ok(Reply::Done) } else { Err(secret_not_found(namespace, name)) }
+}
+
+/// Deletes a secret, and returns whether it existed.
+pub(super) fn remove_if_present(ctx: &mut ApplyContext<'_>, namespace: &str, name: &str) -> Result<bool, StorageFault> {
     let key = Key::Secret(namespace, name);
-    if ctx.get::<Secret>(&key)?.is_none() {
-        return Err(secret_not_found(namespace, name));
+    let exists = ctx.get::<Secret>(&key)?.is_some();
+    if exists {
+        ctx.delete(&key);
+        ctx.meta.secrets -= 1;
     }
-    ctx.delete(&key);
-    ctx.meta.secrets -= 1;
-    Ok(Reply::Done)
+    Ok(exists)
 }
 
 pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
@@ -73,10 +78,6 @@ pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
         return Ok(());
     }
     Err(Rejection::invalid("value", format!("has {size} bytes, at most {most}")))
-}
-
-pub(super) fn version_conflict(name: &str, expected: u64, actual: u64) -> HandlerError {
-    Rejection::Changed { what: format!("secret {name:?}"), expected, actual }.into()
 }
 
 pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {
