@@ -1,16 +1,12 @@
 //! `Access`: changes of access records. Tokens, rules of namespaces, secrets, channels and cluster keys are such records.
 
-mod add_key;
 mod calls_refused;
 mod channel;
-mod key_stored;
-mod login;
+mod cluster_key;
 mod namespace;
 mod provider;
-mod revoke_token;
-mod seal_again;
 mod secret;
-mod tokens_used;
+mod token;
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{AccessToken, Principal, TokenExchangeTerms, unauthenticated_error};
@@ -25,8 +21,8 @@ pub(super) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
             token.check()?;
             Ok(ctx.add_token(&token.issue(ctx.now(), &ctx.by))?)
         }
-        AccessChange::RevokeToken { id } => revoke_token::revoke(ctx, *id),
-        AccessChange::Login { hash, lifetime_ms } => login::login(ctx, *hash, *lifetime_ms),
+        AccessChange::RevokeToken { id } => token::revoke(ctx, *id),
+        AccessChange::Login { hash, lifetime_ms } => token::login(ctx, *hash, *lifetime_ms),
         // The node becomes a member later, with the cluster key that the leader gives it. That key is never in the log.
         AccessChange::Enter { .. } => ctx.redeem_token().map(|_| Reply::Done),
         AccessChange::SetNamespace { namespace, rules, generation } => {
@@ -42,18 +38,18 @@ pub(super) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) ->
         }
         AccessChange::DeleteChannel { name } => channel::delete(ctx, name),
         AccessChange::AddKey { fingerprint, alone, revoke_tokens } => {
-            add_key::add(ctx, *fingerprint, *alone, *revoke_tokens)
+            cluster_key::add(ctx, *fingerprint, *alone, *revoke_tokens)
         }
-        AccessChange::KeyStored { node, epoch } => key_stored::record_key_stored(ctx, *node, *epoch),
+        AccessChange::KeyStored { node, epoch } => cluster_key::record_key_stored(ctx, *node, *epoch),
         AccessChange::SealAgain { namespace, name, version, value } => {
-            seal_again::reencrypt_secret(ctx, namespace, name, *version, value)
+            secret::reencrypt_secret(ctx, namespace, name, *version, value)
         }
         AccessChange::SetProvider { name, provider, secret } => provider::set(ctx, name, provider, secret.as_ref()),
         AccessChange::DeleteProvider { name } => provider::delete(ctx, name),
         AccessChange::SignOn { person, name, generation, hash, is_one_time } => {
             provider::sign_on(ctx, person, name, *generation, *hash, *is_one_time)
         }
-        AccessChange::TokensUsed { ids } => tokens_used::record_token_use(ctx, ids),
+        AccessChange::TokensUsed { ids } => token::record_token_use(ctx, ids),
         AccessChange::CallsRefused(refusals) => calls_refused::record_refusals(ctx, refusals),
         AccessChange::BackupMade { principal, name, address, content } => {
             ctx.lines.add_backup(*principal, name, *address, content);

@@ -83,3 +83,22 @@ pub(super) fn check_size(value: &EncryptedValue) -> Result<(), Rejection> {
 pub(super) fn secret_not_found(namespace: &str, name: &str) -> HandlerError {
     Rejection::not_found(format!("secret {name:?} in namespace {namespace:?}")).into()
 }
+
+/// Replaces the encryption of a secret after the cluster key has changed. The secret itself stays the same.
+pub(super) fn reencrypt_secret(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    name: &str,
+    version: u64,
+    value: &EncryptedValue,
+) -> Result<Reply, HandlerError> {
+    check_size(value)?;
+    let key = Key::Secret(namespace, name);
+    let Some(old) = ctx.get::<Secret>(&key)? else {
+        return Err(secret_not_found(namespace, name));
+    };
+    require_unchanged("secret", name, Some(version), old.version)?;
+    let value = value.clone();
+    ctx.put(&key, &Secret { value, ..old });
+    Ok(Reply::Done)
+}

@@ -1,12 +1,14 @@
-//! Adds a cluster key: the first one of a cluster, the next one of a rotation, or a new one after all copies were lost.
+//! Adds cluster keys, and records which members have stored the newest one.
 
 use crate::access::ClusterKeyRecord;
 use crate::apply::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
+use crate::ids::NodeId;
 use crate::limits;
 use crate::tables::Key;
 
+/// Adds a cluster key: the first one of a cluster, the next one of a rotation, or a new one after all copies were lost.
 pub(super) fn add(
     ctx: &mut ApplyContext<'_>,
     fingerprint: [u8; 16],
@@ -42,8 +44,19 @@ pub(super) fn add(
     if trust != old {
         ctx.put(&Key::Trust, &trust);
         if revoke_tokens {
-            super::revoke_token::revoke_all_others(ctx)?;
+            super::token::revoke_all_others(ctx)?;
         }
+    }
+    Ok(Reply::Done)
+}
+
+/// Records that a member has stored the newest cluster key.
+/// A report about an older key changes nothing: the member is asked again.
+pub(super) fn record_key_stored(ctx: &mut ApplyContext<'_>, node: NodeId, epoch: u32) -> Result<Reply, HandlerError> {
+    let mut trust: ClusterKeyRecord = ctx.get(&Key::Trust)?.unwrap_or_default();
+    let is_newest = epoch == trust.epoch() && !trust.keys.is_empty();
+    if is_newest && trust.stored_by.len() < limits::KEY_HOLDERS_MAX && trust.stored_by.insert(node) {
+        ctx.put(&Key::Trust, &trust);
     }
     Ok(Reply::Done)
 }

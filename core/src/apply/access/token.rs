@@ -1,0 +1,64 @@
+//! Exchanges and revokes access tokens, and records their use.
+
+use crate::access::{AccessToken, Principal};
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::command::Reply;
+use crate::error::{Rejection, StorageFault};
+use crate::limits;
+use crate::tables::{Key, Table, keys};
+use crate::time::Timestamp;
+
+const DAY_MS: i64 = 86_400_000;
+
+/// Exchanges a one-time token for a personal one with the same name and rights.
+pub(super) fn login(
+    ctx: &mut ApplyContext<'_>,
+    hash: [u8; 32],
+    lifetime_ms: Option<u64>,
+) -> Result<Reply, HandlerError> {
+    let (token, exchange) = ctx.redeem_token()?;
+    // The shorter one counts. `None` stands for a token that never expires.
+    let lifetimes = [exchange.lifetime_ms, lifetime_ms];
+    let lifetime_ms = lifetimes.into_iter().flatten().min();
+    let personal = token.to_personal_token(lifetime_ms, hash, ctx.now());
+    Ok(ctx.add_token(&personal)?)
+}
+
+/// Revokes a token. Its record is deleted, so no later command under it has an effect. Workers that use it get no new runs.
+pub(super) fn revoke(ctx: &mut ApplyContext<'_>, id: u64) -> Result<Reply, HandlerError> {
+    let Some(token) = ctx.access_token(id)? else {
+        return Err(Rejection::not_found(format!("token {id}")).into());
+    };
+    ctx.remove_token(id, &token);
+    Ok(Reply::Done)
+}
+
+/// Revokes all tokens except the caller's own. The work does not grow with their number.
+pub(super) fn revoke_all_others(ctx: &mut ApplyContext<'_>) -> Result<(), StorageFault> {
+    let own = match ctx.caller.principal {
+        Principal::Token(id) => ctx.access_token(id)?.map(|token| (id, token)),
+        Principal::Leader | Principal::Key { .. } => None,
+    };
+    // Several range deletions cost more than one, but this command is rare.
+    for (from, to) in [keys::AccessToken::all(), keys::TokenExpiry::all(), keys::PersonToken::all()] {
+        ctx.staged.delete_range(Table::Access, from, to);
+    }
+    ctx.meta.access_tokens = 0;
+    if let Some((id, token)) = own {
+        ctx.store_token(id, &token);
+    }
+    Ok(())
+}
+
+/// Records the day on which tokens were used last, so that unused ones can be found.
+pub(super) fn record_token_use(ctx: &mut ApplyContext<'_>, ids: &[u64]) -> Result<Reply, HandlerError> {
+    let now = ctx.now().as_millis();
+    let today = Some(Timestamp::from_millis(now - now.rem_euclid(DAY_MS)));
+    for id in ids.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        if let Some(token) = ctx.access_token(*id)?.filter(|token| token.last_used != today) {
+            let used = AccessToken { last_used: today, ..token };
+            ctx.put(&Key::AccessToken(*id), &used);
+        }
+    }
+    Ok(Reply::Done)
+}
