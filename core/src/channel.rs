@@ -3,8 +3,6 @@
 //! The address of a channel is enough to post to it. So it is stored as a [secret](crate::access::Secret), and follows changes of the
 //! cluster key like all others.
 
-use crate::access::NamespaceRules;
-use crate::config::Config;
 use crate::error::StorageFault;
 use crate::limits::{CHANNELS_MAX, RECEIVERS_MAX};
 use crate::tables::{Key, View, keys, read_record};
@@ -127,18 +125,4 @@ pub(crate) fn check_names(names: &[String]) -> Result<(), String> {
         return Err(format!("{} channels, at most {RECEIVERS_MAX}", names.len()));
     }
     names.iter().try_for_each(|name| check_name(name))
-}
-
-/// Returns the channels for tasks that name none: those of their namespace, or else of the cluster. Alarms have an empty namespace.
-pub(crate) fn default_channels(view: &impl View, namespace: &str) -> Result<Vec<String>, StorageFault> {
-    let mut names = match namespace {
-        "" => Vec::new(),
-        _ => NamespaceRules::read(view, namespace)?.notify,
-    };
-    if names.is_empty() {
-        names = Config::read(view)?.default_channels().to_vec();
-    }
-    names.sort();
-    names.dedup();
-    Ok(names)
 }

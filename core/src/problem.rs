@@ -3,7 +3,9 @@
 //! `apply` opens and closes the problems that follow from the end of a run or a missed occurrence, in the same step. The leader looks for
 //! those that depend on time or on connections, and proposes them. A receiver hears of a problem when it opens, each day, and when it closes.
 
-use crate::channel::{Channel, default_channels};
+use crate::access::NamespaceRules;
+use crate::channel::Channel;
+use crate::config::Config;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::ids::TaskId;
@@ -266,4 +268,18 @@ pub fn find_receivers(
         receivers.extend(default_channels(view, namespace)?.into_iter().map(NotifyTarget::Channel));
     }
     Ok(receivers)
+}
+
+/// Returns the channels for tasks that name none: those of their namespace, or else of the cluster. Alarms have an empty namespace.
+fn default_channels(view: &impl View, namespace: &str) -> Result<Vec<String>, StorageFault> {
+    let mut names = match namespace {
+        "" => Vec::new(),
+        _ => NamespaceRules::read(view, namespace)?.notify,
+    };
+    if names.is_empty() {
+        names = Config::read(view)?.default_channels().to_vec();
+    }
+    names.sort();
+    names.dedup();
+    Ok(names)
 }

@@ -2,7 +2,7 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::begin_attempt;
-use super::session::update_reporting_session;
+use super::worker::update_reporting_session;
 use crate::command::{AssignItem, LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};

@@ -3,7 +3,7 @@
 use super::children::end_of_grace;
 use super::ctx::{ApplyContext, HandlerError};
 use super::runs::{InitialRunState, end_attempt};
-use super::session::update_reporting_session;
+use super::worker::update_reporting_session;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};

@@ -2,8 +2,7 @@
 
 use super::complete::{is_result_recorded, reclaim_run};
 use super::ctx::{ApplyContext, HandlerError};
-use super::worker::{delete_absent, find_absent, remember_absent};
-use crate::access::Principal;
+use super::worker::{check_journal_growth, delete_absent, find_absent, load_session, remember_absent};
 use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
@@ -11,7 +10,7 @@ use crate::plan::WorkerRequirements;
 use crate::reason::{Cause, RunReason};
 use crate::run::WaitReason::{Blocked, Ready};
 use crate::run::{Run, RunState};
-use crate::session::{AbsentWorker, HeldAttemptAction, JournalPosition, Session, WorkerContactLoss};
+use crate::session::{AbsentWorker, HeldAttemptAction, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 use crate::{hash, lease, limits};
@@ -164,40 +163,6 @@ fn check_journal(live: &Session, opening: &Session, openings: &[u64]) -> Result<
     Ok(())
 }
 
-/// Checks that a journal can have grown from `known` to `reported`.
-fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
-    if reported.length < known.length {
-        return Err(format!("has {} records, but had {} before", reported.length, known.length));
-    }
-    if reported.length == known.length && reported.head != known.head {
-        return Err(format!("has {} records, but they differ from before", reported.length));
-    }
-    Ok(())
-}
-
-/// Returns the reporting session and updates its journal position. Reports can arrive out of order, so a lower position is valid; the same
-/// length with another hash is not.
-pub(super) fn update_reporting_session(
-    ctx: &mut ApplyContext<'_>,
-    id: SessionId,
-    position: Option<JournalPosition>,
-) -> Result<Session, HandlerError> {
-    let mut session = load_session(ctx, id)?;
-    let (Some(reported), Some(known)) = (position, session.position) else {
-        return Ok(session);
-    };
-    if reported.length >= known.length {
-        if let Err(problem) = check_journal_growth(known, reported) {
-            return Err(Rejection::OtherJournal { worker: session.worker, problem }.into());
-        }
-        if reported.length > known.length {
-            session.position = Some(reported);
-            ctx.put(&Key::Session(id), &session);
-        }
-    }
-    Ok(session)
-}
-
 /// Returns what a worker must do with an attempt that it holds.
 pub fn decide_held_attempt_action(
     run: Option<&Run>,
@@ -342,14 +307,6 @@ fn close_or_remove(ctx: &mut ApplyContext<'_>, id: SessionId, mut session: Sessi
 pub(super) fn is_lease_expired(ctx: &ApplyContext<'_>, id: SessionId) -> Result<bool, StorageFault> {
     let session: Option<Session> = ctx.get(&Key::Session(id))?;
     Ok(session.is_some_and(|session| session.silence.is_some()))
-}
-
-fn load_session(ctx: &ApplyContext<'_>, id: SessionId) -> Result<Session, HandlerError> {
-    let session: Option<Session> = ctx.get(&Key::Session(id))?;
-    let caller = ctx.caller.principal;
-    // A worker can only act on its own session.
-    let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
-    own.ok_or_else(|| Rejection::NoSession { session: id }.into())
 }
 
 /// Returns a session whose newest opening is still `bound`.

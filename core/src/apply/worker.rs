@@ -6,7 +6,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
-use crate::session::{AbsentWorker, DrainedWorker};
+use crate::session::{AbsentWorker, DrainedWorker, JournalPosition, Session};
 use crate::tables::{Key, keys};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
@@ -109,4 +109,46 @@ fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerErr
         None if find_absent(ctx, worker)?.is_some() => Ok(()),
         None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),
     }
+}
+
+/// Returns the reporting session and updates its journal position. Reports can arrive out of order, so a lower position is valid; the same
+/// length with another hash is not.
+pub(super) fn update_reporting_session(
+    ctx: &mut ApplyContext<'_>,
+    id: SessionId,
+    position: Option<JournalPosition>,
+) -> Result<Session, HandlerError> {
+    let mut session = load_session(ctx, id)?;
+    let (Some(reported), Some(known)) = (position, session.position) else {
+        return Ok(session);
+    };
+    if reported.length >= known.length {
+        if let Err(problem) = check_journal_growth(known, reported) {
+            return Err(Rejection::OtherJournal { worker: session.worker, problem }.into());
+        }
+        if reported.length > known.length {
+            session.position = Some(reported);
+            ctx.put(&Key::Session(id), &session);
+        }
+    }
+    Ok(session)
+}
+
+/// Checks that a journal can have grown from `known` to `reported`.
+pub(super) fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
+    if reported.length < known.length {
+        return Err(format!("has {} records, but had {} before", reported.length, known.length));
+    }
+    if reported.length == known.length && reported.head != known.head {
+        return Err(format!("has {} records, but they differ from before", reported.length));
+    }
+    Ok(())
+}
+
+pub(super) fn load_session(ctx: &ApplyContext<'_>, id: SessionId) -> Result<Session, HandlerError> {
+    let session: Option<Session> = ctx.get(&Key::Session(id))?;
+    let caller = ctx.caller.principal;
+    // A worker can only act on its own session.
+    let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
+    own.ok_or_else(|| Rejection::NoSession { session: id }.into())
 }

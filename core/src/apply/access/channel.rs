@@ -58,7 +58,7 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
 
 impl ApplyContext<'_> {
     /// Returns the channel that a field names, or rejects the field.
-    pub(in crate::apply) fn require_channel(&self, field: &str, name: &str) -> Result<Channel, HandlerError> {
+    pub(crate) fn require_channel(&self, field: &str, name: &str) -> Result<Channel, HandlerError> {
         if let Some(channel) = Channel::read(&self.staged, name)? {
             return Ok(channel);
         }
@@ -72,7 +72,7 @@ impl ApplyContext<'_> {
     }
 
     /// Rejects a task whose notifications would reach no channel.
-    pub(in crate::apply) fn require_task_channels(&self, policy: &Policy) -> Result<(), HandlerError> {
+    pub(crate) fn require_task_channels(&self, policy: &Policy) -> Result<(), HandlerError> {
         for rule in &policy.notify {
             let Some(name) = rule.target().and_then(NotifyTarget::channel) else {
                 continue;

@@ -47,7 +47,7 @@ pub(super) fn delete(ctx: &mut ApplyContext<'_>, name: &str) -> Result<Reply, Ha
 
 impl ApplyContext<'_> {
     /// Rejects a new task if its namespace has the maximum number of tasks.
-    pub(in crate::apply) fn require_task_quota(&self, namespace: &str) -> Result<(), HandlerError> {
+    pub(crate) fn require_task_quota(&self, namespace: &str) -> Result<(), HandlerError> {
         if self.meta.namespaces == 0 {
             return Ok(());
         }
@@ -66,7 +66,7 @@ impl ApplyContext<'_> {
     }
 
     /// Counts the tasks of a namespace that use its quota.
-    pub(in crate::apply) fn update_task_count(
+    pub(crate) fn update_task_count(
         &mut self,
         old: Option<&TaskStatus>,
         new: Option<&TaskStatus>,
