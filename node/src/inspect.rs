@@ -1,6 +1,6 @@
 //! `schednode check`: checks the data folder of a stopped node.
 
-use sched_core::check::check;
+use sched_core::check::{check, check_audit};
 use sched_core::text::hex;
 use sched_storage::{DataDir, Storage, StorageError};
 use std::fmt::Write;
@@ -28,10 +28,8 @@ pub fn inspect_data_folder(path: &Path) -> Result<Report, StorageError> {
     let _ = writeln!(text, "cluster      {}", cluster.as_deref().unwrap_or("none yet"));
     let group = data.open_raft_group(0)?;
     let view = group.state.view();
-    let findings = match check(&view) {
-        Ok(findings) => findings,
-        Err(fault) => vec![fault.to_string()],
-    };
+    let findings =
+        [check(&view), check_audit(&view)].map(|found| found.unwrap_or_else(|fault| vec![fault.to_string()])).concat();
     if let Ok(meta) = crate::state::read_counters_and_flags(&view) {
         let _ = writeln!(text, "time         {}", meta.now);
         let _ = writeln!(text, "tasks        {} ({} waiting)", meta.tasks, meta.waiting);
