@@ -144,7 +144,7 @@ const INVARIANTS: [Invariant; 30] = [
     start_logs_expire,
     queues_count_their_jobs,
     successors_wait_for_their_predecessors,
-    parents_list_waiting_tasks,
+    upstreams_list_waiting_tasks,
     needs_are_indexed_and_hold_runs_back,
     tasks_list_the_runs_to_follow,
     calendars_list_their_tasks,
@@ -549,18 +549,18 @@ fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<Stri
 }
 
 /// Each parent lists exactly the tasks that wait for it, counts them, and has not ended.
-fn parents_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
+fn upstreams_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let mut counts: BTreeMap<TaskId, u32> = BTreeMap::new();
     for (id, status) in &state.statuses {
         if status.state == TaskState::Spooled {
             continue;
         }
-        for parent in &status.waits_for {
-            expected.insert(Key::Dependent(*parent, *id).encode());
-            *counts.entry(*parent).or_default() += 1;
-            if state.statuses.get(parent).is_none_or(|parent| parent.has_final_outcome()) {
-                findings.push(format!("task {id} waits for task {parent}, which has ended"));
+        for upstream in &status.waits_for {
+            expected.insert(Key::Dependent(*upstream, *id).encode());
+            *counts.entry(*upstream).or_default() += 1;
+            if state.statuses.get(upstream).is_none_or(|upstream| upstream.has_final_outcome()) {
+                findings.push(format!("task {id} waits for task {upstream}, which has ended"));
             }
         }
     }

@@ -239,7 +239,7 @@ pub enum Command {
         /// Session of the worker.
         session: SessionId,
         /// Newest `SessionOpen` that the leader saw; rejected if there is a newer one.
-        bound: AttemptToken,
+        opened_at_position: AttemptToken,
         /// Time since the last contact in milliseconds, by the monotonic clocks of leaders that had a quorum.
         silent_ms: u64,
     },
@@ -253,7 +253,7 @@ pub enum Command {
         /// Session to close.
         session: SessionId,
         /// The opening that the worker has left; rejected if there is a newer one.
-        bound: AttemptToken,
+        opened_at_position: AttemptToken,
         /// Runs that continue under their leases.
         kept: BTreeSet<RunId>,
     },
@@ -615,7 +615,7 @@ pub enum Reply {
         /// Session id.
         id: SessionId,
         /// Log position of this opening.
-        bound: AttemptToken,
+        opened_at_position: AttemptToken,
         /// What the worker must do with each attempt it holds.
         dispositions: Vec<(RunId, AttemptToken, HeldAttemptAction)>,
     },

@@ -139,7 +139,7 @@ pub enum Rejection {
     },
     /// The task that another one is to follow does not exist.
     #[error("{field}: there is no task {name} in namespace {namespace:?}")]
-    UnknownParent {
+    UnknownUpstream {
         /// Field that names it.
         field: String,
         /// Namespace of the following task.

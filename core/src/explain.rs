@@ -152,12 +152,12 @@ fn explain_blockers(view: &impl View, status: &TaskStatus, lines: &mut Vec<Strin
         }
     }
     if !status.waits_for.is_empty() {
-        let parents: Vec<String> = status.waits_for.iter().map(TaskId::to_string).collect();
-        let tasks = if parents.len() == 1 { "task" } else { "tasks" };
-        let (parents, on) = (parents.join(", "), status.waits_on.as_str());
+        let upstreams: Vec<String> = status.waits_for.iter().map(TaskId::to_string).collect();
+        let tasks = if upstreams.len() == 1 { "task" } else { "tasks" };
+        let (upstreams, on) = (upstreams.join(", "), status.waits_on.as_str());
         lines.push(match status.kind {
-            ScheduleKind::Chained => format!("It runs after each run of {tasks} {parents} (on {on})."),
-            _ => format!("It waits for {tasks} {parents} to end (on {on})."),
+            ScheduleKind::Chained => format!("It runs after each run of {tasks} {upstreams} (on {on})."),
+            _ => format!("It waits for {tasks} {upstreams} to end (on {on})."),
         });
     }
     if let Some(reason) = &status.fail_reason {

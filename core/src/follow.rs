@@ -25,7 +25,7 @@ impl FollowedRun {
 
     /// Returns the scheduled time of the run that follows it. In a backfill that is the past occurrence. Otherwise it is the end of this
     /// run, whose duration is no lateness of the follower and does not count towards its deadline.
-    pub fn follower_scheduled_at(&self) -> Timestamp {
+    pub fn downstream_scheduled_at(&self) -> Timestamp {
         match self.origin {
             Some(RunOrigin::After { scheduled_at, is_backfill: true, .. }) => scheduled_at,
             _ => self.ended_at,

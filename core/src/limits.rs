@@ -90,7 +90,7 @@ pub const GROUP_WORKER_SEARCH_MAX: usize = 1000;
 /// Largest limit of a group.
 pub const GROUP_LIMIT_MAX: u32 = 100_000;
 /// Tasks that one task may wait for.
-pub const PARENTS_MAX: usize = 100;
+pub const UPSTREAMS_MAX: usize = 100;
 /// Tasks that one task may need: each costs every run an index entry and a search.
 pub const NEEDS_MAX: usize = 16;
 /// Tasks that may wait for one task: all are released in one step.

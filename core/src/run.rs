@@ -67,7 +67,7 @@ pub struct Attempt {
     /// Whether it is at-most-once. Like the next three, later changes of the task do not affect it.
     pub at_most_once: bool,
     /// Whether another worker can follow its action ([`crate::task::ExecutionLocation::Remote`]).
-    pub can_be_followed: bool,
+    pub can_reattach: bool,
     /// How long the cluster waits for its worker when that is silent, in milliseconds.
     pub lease_ms: u64,
     /// Longest duration, in milliseconds.
@@ -276,7 +276,7 @@ pub struct Run {
     /// Number of tries before the last retry by an operator, if there was one.
     pub tries_before: Option<u32>,
     /// The at-most-once try whose action may have started under an earlier attempt. Further attempts of this try only follow it.
-    pub followed_try: Option<u32>,
+    pub reattach_try: Option<u32>,
     /// Number of workers lost during the run.
     pub losses: u32,
     /// Number of attempts, including those no longer in `attempts`.
@@ -344,7 +344,7 @@ impl Run {
             has_left_group: false,
             tries: 0,
             tries_before: None,
-            followed_try: None,
+            reattach_try: None,
             losses: 0,
             attempts_count: 0,
             attempts: Vec::new(),
@@ -421,7 +421,7 @@ impl Run {
     }
 
     /// Returns the run that it follows.
-    pub fn followed_run(&self) -> Option<RunId> {
+    pub fn upstream_run(&self) -> Option<RunId> {
         match self.origin {
             RunOrigin::After { run, .. } => Some(run),
             _ => None,

@@ -31,7 +31,7 @@ pub struct Session {
     /// Leader time at which the session was opened.
     pub opened_at: Timestamp,
     /// Log position of the newest `SessionOpen`. Commands that end an earlier opening are rejected.
-    pub bound: AttemptToken,
+    pub opened_at_position: AttemptToken,
     /// Whether the session is closing or expiring. It gets no new runs.
     pub closing: bool,
     /// Set once the session's lease has expired. The session stays for the attempts that have longer leases.

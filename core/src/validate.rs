@@ -269,10 +269,10 @@ fn validate_schedule(schedule: &Schedule) -> Result<(), Rejection> {
         Schedule::In { delay_ms } => validate_duration("schedule.in", *delay_ms),
         Schedule::Every { anchor, .. } => instant("schedule.anchor", *anchor),
         Schedule::Rrule { dtstart, .. } => instant("schedule.dtstart", *dtstart),
-        Schedule::After { parents, .. } if parents.is_empty() || parents.len() > limits::PARENTS_MAX => {
+        Schedule::After { parents, .. } if parents.is_empty() || parents.len() > limits::UPSTREAMS_MAX => {
             Err(Rejection::invalid(
                 "schedule.after",
-                format!("names {} tasks, expected 1 to {}", parents.len(), limits::PARENTS_MAX),
+                format!("names {} tasks, expected 1 to {}", parents.len(), limits::UPSTREAMS_MAX),
             ))
         }
         Schedule::Before { event, before_ms } => {

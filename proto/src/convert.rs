@@ -82,7 +82,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::NameTaken { .. } => FailureKind::NameTaken,
         Rejection::WrongState { .. } => FailureKind::WrongState,
         Rejection::Conflict { .. } | Rejection::Changed { .. } => FailureKind::Conflict,
-        Rejection::Invalid { .. } | Rejection::UnknownParent { .. } => FailureKind::Invalid,
+        Rejection::Invalid { .. } | Rejection::UnknownUpstream { .. } => FailureKind::Invalid,
         Rejection::RequestExpired { .. } => FailureKind::RequestExpired,
         Rejection::Overloaded { .. } => FailureKind::Overloaded,
         Rejection::StaleAttempt { .. } => FailureKind::StaleAttempt,
@@ -99,7 +99,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::NameTaken { by, .. } => failure.existing_task = Some(by.0),
         Rejection::Invalid { field, .. } => failure.field = truncate_message(field.clone()),
         Rejection::UnknownName { name, .. } => failure.unknown_task = truncate_message(name.clone()),
-        Rejection::UnknownParent { field, name, .. } => {
+        Rejection::UnknownUpstream { field, name, .. } => {
             (failure.field, failure.unknown_task) = (field.clone(), truncate_message(name.clone()))
         }
         Rejection::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,

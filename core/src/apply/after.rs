@@ -18,10 +18,10 @@ use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 impl ApplyContext<'_> {
     /// Finds the parents of a new task. The caller writes `status`.
-    pub(super) fn find_parents(
+    pub(super) fn find_upstreams(
         &self,
         status: &mut TaskStatus,
-        parents: &[TaskRef],
+        upstreams: &[TaskRef],
         on: RequiredOutcome,
     ) -> Result<(), HandlerError> {
         let field = match status.kind {
@@ -30,33 +30,33 @@ impl ApplyContext<'_> {
         };
         let invalid = |problem: String| Rejection::invalid(field, problem);
         let mut has_runs_to_follow = false;
-        for parent in parents {
-            let found = self.resolve_task_ref(parent).and_then(|id| Ok((id, self.status(id)?)));
-            let (id, parent_status) = match found {
+        for upstream in upstreams {
+            let found = self.resolve_task_ref(upstream).and_then(|id| Ok((id, self.status(id)?)));
+            let (id, upstream_status) = match found {
                 // Tasks of other namespaces look like tasks that do not exist.
                 Ok((id, found)) if found.namespace == status.namespace => (id, found),
                 Ok(_) | Err(HandlerError::Reject(_)) => {
-                    let name = match parent {
+                    let name = match upstream {
                         TaskRef::Name { namespace, name } if *namespace == status.namespace => name.clone(),
                         other => other.to_string(),
                     };
                     let (field, namespace) = (field.to_owned(), status.namespace.clone());
-                    return Err(Rejection::UnknownParent { field, namespace, name }.into());
+                    return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
                 }
                 Err(fault) => return Err(fault),
             };
-            if parent_status.state == TaskState::Terminated {
-                return Err(invalid(format!("task {parent} was dequeued, so it will never end")).into());
+            if upstream_status.state == TaskState::Terminated {
+                return Err(invalid(format!("task {upstream} was dequeued, so it will never end")).into());
             }
-            if status.kind == ScheduleKind::Chained && parent_status.kind == ScheduleKind::OneShot {
-                let problem = format!("task {parent} runs only once; use `after` to run a task once after it");
+            if status.kind == ScheduleKind::Chained && upstream_status.kind == ScheduleKind::OneShot {
+                let problem = format!("task {upstream} runs only once; use `after` to run a task once after it");
                 return Err(invalid(problem).into());
             }
-            has_runs_to_follow |= !parent_status.state.is_ended();
-            if let Some(problem) = parent_fail_reason(id, &parent_status, on) {
+            has_runs_to_follow |= !upstream_status.state.is_ended();
+            if let Some(problem) = upstream_fail_reason(id, &upstream_status, on) {
                 return Err(invalid(problem.to_string()).into());
             }
-            if parent_status.dependents >= limits::DEPENDENTS_MAX {
+            if upstream_status.dependents >= limits::DEPENDENTS_MAX {
                 return Err(invalid(NoRunReason::UpstreamFull(id).to_string()).into());
             }
             if !status.waits_for.contains(&id) {
@@ -71,28 +71,28 @@ impl ApplyContext<'_> {
     }
 
     /// Lists a task under its parents. The caller writes `status`.
-    pub(super) fn wait_for_parents(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
-        for parent in std::mem::take(&mut status.waits_for) {
-            let Some(old) = self.find_status(parent)? else {
-                status.fail_reason = Some(NoRunReason::UpstreamDeleted(parent));
+    pub(super) fn wait_for_upstreams(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+        for upstream in std::mem::take(&mut status.waits_for) {
+            let Some(old) = self.find_status(upstream)? else {
+                status.fail_reason = Some(NoRunReason::UpstreamDeleted(upstream));
                 continue;
             };
-            if let Some(problem) = parent_fail_reason(parent, &old, status.waits_on) {
+            if let Some(problem) = upstream_fail_reason(upstream, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
             } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
                 // It was changed while this one was in the spool.
-                status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(parent));
+                status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(upstream));
             } else if old.dependents >= limits::DEPENDENTS_MAX {
                 // Tasks in the spool were not counted when this one was submitted.
-                status.fail_reason = Some(NoRunReason::UpstreamFull(parent));
+                status.fail_reason = Some(NoRunReason::UpstreamFull(upstream));
             } else if !old.has_final_outcome() {
-                status.waits_for.push(parent);
-                self.put_key(&Key::Dependent(parent, id));
+                status.waits_for.push(upstream);
+                self.put_key(&Key::Dependent(upstream, id));
                 let mut new = old.clone();
                 new.dependents += 1;
-                self.update_status(parent, &old, &new)?;
+                self.update_status(upstream, &old, &new)?;
             } else if status.kind != ScheduleKind::Chained
-                && let Some(input) = self.input_from_ended_task(parent, &old)?
+                && let Some(input) = self.input_from_ended_task(upstream, &old)?
             {
                 self.add_input(id, status, &input)?;
             }
@@ -136,25 +136,25 @@ impl ApplyContext<'_> {
 
     /// Removes a task from the lists of its parents. The caller writes `status`.
     pub(super) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
-        for parent in std::mem::take(&mut status.waits_for) {
-            self.delete(&Key::Dependent(parent, id));
-            if let Some(old) = self.find_status(parent)? {
+        for upstream in std::mem::take(&mut status.waits_for) {
+            self.delete(&Key::Dependent(upstream, id));
+            if let Some(old) = self.find_status(upstream)? {
                 let mut new = old.clone();
                 new.dependents = new.dependents.saturating_sub(1);
-                self.update_status(parent, &old, &new)?;
+                self.update_status(upstream, &old, &new)?;
             }
         }
         Ok(())
     }
 
     /// Returns the tasks that are listed under a parent.
-    fn dependents(&self, parent: TaskId) -> Result<Vec<TaskId>, StorageFault> {
-        keys::Dependent::with(parent).ids(&self.staged, limits::DEPENDENTS_MAX as usize)
+    fn dependents(&self, upstream: TaskId) -> Result<Vec<TaskId>, StorageFault> {
+        keys::Dependent::with(upstream).ids(&self.staged, limits::DEPENDENTS_MAX as usize)
     }
 
     /// Returns the names of the tasks that depend on a task.
-    pub(super) fn dependent_names(&self, parent: TaskId) -> Result<Vec<String>, HandlerError> {
-        let (spec, mut ids) = (self.task(parent)?.spec, self.dependents(parent)?);
+    pub(super) fn dependent_names(&self, upstream: TaskId) -> Result<Vec<String>, HandlerError> {
+        let (spec, mut ids) = (self.task(upstream)?.spec, self.dependents(upstream)?);
         if let Some(name) = &spec.name {
             ids.extend(needing_tasks(&self.staged, &spec.namespace, name)?);
         }
@@ -162,8 +162,8 @@ impl ApplyContext<'_> {
     }
 
     /// Returns a task that follows each run of a task.
-    pub(super) fn find_follower(&self, parent: TaskId) -> Result<Option<TaskId>, StorageFault> {
-        for id in self.dependents(parent)? {
+    pub(super) fn find_chained_downstream(&self, upstream: TaskId) -> Result<Option<TaskId>, StorageFault> {
+        for id in self.dependents(upstream)? {
             if self.dependent_status(id)?.kind == ScheduleKind::Chained {
                 return Ok(Some(id));
             }
@@ -171,32 +171,32 @@ impl ApplyContext<'_> {
         Ok(None)
     }
 
-    fn dependent_status(&self, child: TaskId) -> Result<TaskStatus, StorageFault> {
-        let missing = || StorageFault::Inconsistent(format!("waiting task {child} has no record"));
-        self.find_status(child)?.ok_or_else(missing)
+    fn dependent_status(&self, downstream: TaskId) -> Result<TaskStatus, StorageFault> {
+        let missing = || StorageFault::Inconsistent(format!("waiting task {downstream} has no record"));
+        self.find_status(downstream)?.ok_or_else(missing)
     }
 
     /// Updates the tasks that wait for a task that has ended. The caller sets its `dependents` to 0.
-    pub(super) fn release_dependents(&mut self, parent: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
-        let input = self.input_from_ended_task(parent, ended)?;
+    pub(super) fn release_dependents(&mut self, upstream: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
+        let input = self.input_from_ended_task(upstream, ended)?;
         let is_dequeued = ended.state == TaskState::Terminated;
-        let name = &self.name_or_id(parent)?;
+        let name = &self.name_or_id(upstream)?;
         // A follower is meant to end with the schedule of its parent. Any other end is a surprise for its owner.
         let is_lost = is_dequeued || ended.is_orphan;
         let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
-        for child in self.dependents(parent)? {
-            let old = self.dependent_status(child)?;
+        for downstream in self.dependents(upstream)? {
+            let old = self.dependent_status(downstream)?;
             let mut new = old.clone();
             if old.kind != ScheduleKind::Chained {
-                self.end_wait_for_parent(child, &mut new, parent, ended.state, input.as_ref())?;
-                self.update_status(child, &old, &new)?;
+                self.end_wait_for_upstream(downstream, &mut new, upstream, ended.state, input.as_ref())?;
+                self.update_status(downstream, &old, &new)?;
                 continue;
             }
-            self.delete(&Key::Dependent(parent, child));
-            new.waits_for.retain(|id| *id != parent);
+            self.delete(&Key::Dependent(upstream, downstream));
+            new.waits_for.retain(|id| *id != upstream);
             if is_lost {
                 new.is_orphan = new.waits_for.is_empty();
-                self.record_not_followed(child, &mut new, MissedRange::single(self.now(), reason.clone()))?;
+                self.record_not_followed(downstream, &mut new, MissedRange::single(self.now(), reason.clone()))?;
             }
             if new.waits_for.is_empty() {
                 // Runs that it still has to follow come first; it ends after the last of them.
@@ -207,27 +207,27 @@ impl ApplyContext<'_> {
                 }
             } else if is_dequeued {
                 // Its definition must not seem to name a later task with the same name.
-                let references = [TaskRef::Id(parent), TaskRef::parse(name, &ended.namespace)];
-                self.edit_parents(child, |parents| parents.retain(|other| !references.contains(other)))?;
+                let references = [TaskRef::Id(upstream), TaskRef::parse(name, &ended.namespace)];
+                self.edit_upstreams(downstream, |upstreams| upstreams.retain(|other| !references.contains(other)))?;
                 new.generation += 1;
             }
-            self.update_status(child, &old, &new)?;
+            self.update_status(downstream, &old, &new)?;
         }
         Ok(())
     }
 
     /// Removes a parent from those that a task waits for before its only run. The caller writes `status`.
-    fn end_wait_for_parent(
+    fn end_wait_for_upstream(
         &mut self,
         id: TaskId,
         status: &mut TaskStatus,
-        parent: TaskId,
+        upstream: TaskId,
         ended: TaskState,
         input: Option<&(String, Vec<u8>)>,
     ) -> Result<(), StorageFault> {
-        self.delete(&Key::Dependent(parent, id));
-        status.waits_for.retain(|other| *other != parent);
-        status.fail_reason = outcome_fail_reason(parent, ended, status.waits_on);
+        self.delete(&Key::Dependent(upstream, id));
+        status.waits_for.retain(|other| *other != upstream);
+        status.fail_reason = outcome_fail_reason(upstream, ended, status.waits_on);
         if let Some(input) = input {
             self.add_input(id, status, input)?;
         }
@@ -236,66 +236,66 @@ impl ApplyContext<'_> {
 
     /// Updates the tasks that wait for a task of this kind, after one of its runs has ended. Returns the number of tasks that keep waiting.
     pub(super) fn update_dependents_after_run(&mut self, kind: ScheduleKind, run: &Run) -> Result<u32, StorageFault> {
-        let (parent, is_success) = (run.id.task, run.state == RunState::Finished);
+        let (upstream, is_success) = (run.id.task, run.state == RunState::Finished);
         let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
-        let input = self.input_from(parent, Some(run))?;
+        let input = self.input_from(upstream, Some(run))?;
         // A recurring task does not end, so its next run counts. A backfill repeats an earlier one.
         let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
         let mut left = 0;
-        for child in self.dependents(parent)? {
-            let old = self.dependent_status(child)?;
+        for downstream in self.dependents(upstream)? {
+            let old = self.dependent_status(downstream)?;
             let mut new = old.clone();
             match old.kind {
                 ScheduleKind::Chained if old.waits_on.is_met_by(is_success) => {
-                    self.add_run_to_follow(child, &mut new, run, &input)?;
+                    self.add_run_to_follow(downstream, &mut new, run, &input)?;
                 }
                 ScheduleKind::Chained => {
                     let reason = NoRunReason::UpstreamRunOutcome(run.id, run.state, old.waits_on);
                     let day = run.origin.is_backfill().then(|| run.occurrence_time());
-                    self.record_skipped(child, &mut new, day.unwrap_or(self.now()), reason);
+                    self.record_skipped(downstream, &mut new, day.unwrap_or(self.now()), reason);
                 }
-                _ if ends_wait => self.end_wait_for_parent(child, &mut new, parent, ended, Some(&input))?,
+                _ if ends_wait => self.end_wait_for_upstream(downstream, &mut new, upstream, ended, Some(&input))?,
                 _ => {}
             }
-            left += u32::from(new.waits_for.contains(&parent));
+            left += u32::from(new.waits_for.contains(&upstream));
             if new != old {
-                self.update_status(child, &old, &new)?;
+                self.update_status(downstream, &old, &new)?;
             }
         }
         Ok(left)
     }
 
     /// Writes the new name of a task into the definitions of the tasks that wait for it.
-    pub(super) fn rename_parent(&mut self, id: TaskId, old: &TaskSpec, new: &TaskSpec) -> Result<(), StorageFault> {
+    pub(super) fn rename_upstream(&mut self, id: TaskId, old: &TaskSpec, new: &TaskSpec) -> Result<(), StorageFault> {
         if old.name.is_none() || old.name == new.name {
             return Ok(());
         }
         let (before, after) = (reference_to(id, old), reference_to(id, new));
-        for child in self.dependents(id)? {
-            self.edit_parents(child, |parents| {
-                let named = parents.iter_mut().filter(|parent| **parent == before);
-                named.for_each(|parent| parent.clone_from(&after));
+        for downstream in self.dependents(id)? {
+            self.edit_upstreams(downstream, |upstreams| {
+                let named = upstreams.iter_mut().filter(|upstream| **upstream == before);
+                named.for_each(|upstream| upstream.clone_from(&after));
             })?;
             // An update that was derived from the old definition must not bring the old name back.
-            let old = self.dependent_status(child)?;
+            let old = self.dependent_status(downstream)?;
             let mut new = old.clone();
             new.generation += 1;
-            self.update_status(child, &old, &new)?;
+            self.update_status(downstream, &old, &new)?;
         }
         Ok(())
     }
 
     /// Writes the present names of its parents into the definition of a task that leaves the spool, where no parent has listed it.
-    pub(super) fn refresh_parent_names(&mut self, id: TaskId, parents: &[TaskId]) -> Result<(), StorageFault> {
+    pub(super) fn refresh_upstream_names(&mut self, id: TaskId, upstreams: &[TaskId]) -> Result<(), StorageFault> {
         let mut present = Vec::new();
-        for parent in parents {
-            let task: Option<Task> = self.get(&Key::Task(*parent))?;
-            present.extend(task.map(|task| reference_to(*parent, &task.spec)));
+        for upstream in upstreams {
+            let task: Option<Task> = self.get(&Key::Task(*upstream))?;
+            present.extend(task.map(|task| reference_to(*upstream, &task.spec)));
         }
         if present.is_empty() {
             return Ok(());
         }
-        self.edit_parents(id, |written| {
+        self.edit_upstreams(id, |written| {
             // Otherwise a parent is gone or named twice, and the positions differ.
             if written.len() == present.len() {
                 let named = written.iter_mut().zip(present).filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
@@ -304,7 +304,7 @@ impl ApplyContext<'_> {
         })
     }
 
-    fn edit_parents(&mut self, id: TaskId, edit: impl FnOnce(&mut Vec<TaskRef>)) -> Result<(), StorageFault> {
+    fn edit_upstreams(&mut self, id: TaskId, edit: impl FnOnce(&mut Vec<TaskRef>)) -> Result<(), StorageFault> {
         if let Some(mut task) = self.get::<Task>(&Key::Task(id))?
             && let Schedule::After { parents, .. } = &mut task.spec.schedule
         {
@@ -322,11 +322,11 @@ fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
 }
 
 /// Returns why waiting for a task is useless, if it has ended.
-fn parent_fail_reason(parent: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<NoRunReason> {
-    if status.has_final_outcome() { outcome_fail_reason(parent, status.state, on) } else { None }
+fn upstream_fail_reason(upstream: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<NoRunReason> {
+    if status.has_final_outcome() { outcome_fail_reason(upstream, status.state, on) } else { None }
 }
 
-fn outcome_fail_reason(parent: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<NoRunReason> {
+fn outcome_fail_reason(upstream: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<NoRunReason> {
     let is_met = ended != TaskState::Terminated && on.is_met_by(ended == TaskState::Finished);
-    (!is_met).then_some(NoRunReason::UpstreamOutcome(parent, ended, on))
+    (!is_met).then_some(NoRunReason::UpstreamOutcome(upstream, ended, on))
 }

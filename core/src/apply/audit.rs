@@ -102,7 +102,9 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
             _,
         ) => format!("worker {worker}"),
         // A worker that reconnects continues its session.
-        (Command::SessionOpen { worker, .. }, Reply::Session { id, bound, .. }) if id.0 == *bound => {
+        (Command::SessionOpen { worker, .. }, Reply::Session { id, opened_at_position, .. })
+            if id.0 == *opened_at_position =>
+        {
             format!("worker {worker}")
         }
         (Command::DismissProblem(id), _) => format!("problem {}/{id}", id.namespace),

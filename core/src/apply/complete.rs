@@ -90,7 +90,7 @@ fn find_attempt(run: &Run, token: AttemptToken) -> Option<&Attempt> {
 
 /// Whether another worker can follow the action of an attempt.
 fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
-    find_attempt(run, token).is_some_and(|attempt| attempt.can_be_followed)
+    find_attempt(run, token).is_some_and(|attempt| attempt.can_reattach)
 }
 
 /// Checks that the attempt was assigned to the worker that reports it. Attempts too old for the record are accepted: they only change a
@@ -280,7 +280,7 @@ impl EndingAttempt<'_, '_> {
     /// Ends an attempt whose try goes on in the next one. Its action may exist, so an at-most-once action must not be started again.
     fn interrupt(&mut self, end: AttemptEnd) {
         if self.can_reattach() && self.is_at_most_once() {
-            self.new.followed_try = Some(self.new.tries);
+            self.new.reattach_try = Some(self.new.tries);
         }
         self.end_without_try(end);
     }
@@ -388,7 +388,7 @@ impl EndingAttempt<'_, '_> {
         let Self { ctx, status, old, mut new, .. } = self;
         let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
         // An action that goes on needs a worker that can follow it.
-        let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_be_followed);
+        let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_reattach);
         if new.child.is_none() && !goes_on {
             new.adopt_policy(status);
         }

@@ -15,7 +15,7 @@ use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};
 impl NewRun {
     /// Gives the run what it gets from the one that it follows.
     pub(super) fn follow(&mut self, followed: FollowedRun) {
-        let scheduled_at = followed.follower_scheduled_at();
+        let scheduled_at = followed.downstream_scheduled_at();
         if let Some(origin) = followed.origin {
             self.origin = origin;
             self.scheduled_at = scheduled_at;
@@ -56,7 +56,7 @@ impl ApplyContext<'_> {
             params: run.params.clone(),
             inputs: vec![input.clone()],
         };
-        let at = followed.follower_scheduled_at();
+        let at = followed.downstream_scheduled_at();
         if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume) {
             self.record_skipped(id, status, at, NoRunReason::Paused(String::new()));
         } else if status.to_follow.end - status.to_follow.start >= limits::RUNS_TO_FOLLOW_MAX {
@@ -149,7 +149,7 @@ impl ApplyContext<'_> {
     ) -> Result<(), StorageFault> {
         let mut times = Vec::new();
         while let Some(followed) = self.take_run_to_follow(id, status)? {
-            times.extend(followed.origin.is_some().then(|| followed.follower_scheduled_at()));
+            times.extend(followed.origin.is_some().then(|| followed.downstream_scheduled_at()));
         }
         if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
             let range = MissedRange { last: *last, count: times.len() as u64, ..MissedRange::single(*first, reason) };

@@ -186,7 +186,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
                 node: *node,
                 slots: *slots,
                 labels: labels.clone(),
-                bound: ctx.new_attempt_token(),
+                opened_at_position: ctx.new_attempt_token(),
                 opened_at: ctx.now(),
                 closing: false,
                 silence: None,
@@ -200,9 +200,13 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             };
             session::open(ctx, session, openings, held)
         }
-        Command::SessionExpire { session, bound, silent_ms } => session::expire(ctx, *session, *bound, *silent_ms),
+        Command::SessionExpire { session, opened_at_position, silent_ms } => {
+            session::expire(ctx, *session, *opened_at_position, *silent_ms)
+        }
         Command::SessionAbandon { session } => session::abandon(ctx, *session),
-        Command::SessionClose { session, bound, kept } => session::close(ctx, *session, *bound, kept),
+        Command::SessionClose { session, opened_at_position, kept } => {
+            session::close(ctx, *session, *opened_at_position, kept)
+        }
         Command::DrainWorker { worker, note } => worker::drain(ctx, worker, note),
         Command::UndrainWorker { worker } => worker::undrain(ctx, worker),
         Command::ForgetWorker { worker } => worker::forget(ctx, worker),

@@ -102,7 +102,7 @@ impl ApplyContext<'_> {
         for name in policy.needs.iter().filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name))) {
             let Some((_, needed)) = self.find_named(namespace, name)? else {
                 let (field, namespace, name) = (FIELD.to_owned(), namespace.clone(), name.clone());
-                return Err(Rejection::UnknownParent { field, namespace, name }.into());
+                return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
             };
             if needed.kind != ScheduleKind::Periodic {
                 return refuse(FIELD, format!("task {name} does not recur; expected one with every, cron or rrule"));

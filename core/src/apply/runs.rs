@@ -403,7 +403,7 @@ pub(super) fn begin_attempt(
         assigned_at: now,
         ended: None,
         at_most_once: policy.delivery == Some(DeliveryGuarantee::AtMostOnce),
-        can_be_followed: policy.site == ExecutionLocation::Remote,
+        can_reattach: policy.site == ExecutionLocation::Remote,
         lease_ms,
         time_limit_ms: policy.time_limit_ms,
         journal: session.journal,

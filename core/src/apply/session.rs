@@ -28,7 +28,7 @@ pub(super) fn open(
     openings: &[u64],
     held: &[(RunId, AttemptToken)],
 ) -> Result<Reply, HandlerError> {
-    let (bound, journal) = (session.bound, session.journal);
+    let (opened_at_position, journal) = (session.opened_at_position, session.journal);
     let current: Option<SessionId> = ctx.get(&Key::Journal(journal))?;
     let rebound = match current {
         Some(id) => ctx.get::<Session>(&Key::Session(id))?.map(|live| (id, live)),
@@ -56,7 +56,7 @@ pub(super) fn open(
         }
         None => {
             claim_name(ctx, &mut session)?;
-            let id = SessionId(bound);
+            let id = SessionId(opened_at_position);
             ctx.meta.sessions += 1;
             ctx.meta.slots += session.user_slots();
             ctx.put(&Key::Session(id), &session);
@@ -78,7 +78,7 @@ pub(super) fn open(
         let disposition = decide_held_attempt_action(found.as_ref(), *token, id, journal);
         dispositions.push((*run, *token, disposition));
     }
-    Ok(Reply::Session { id, bound, dispositions })
+    Ok(Reply::Session { id, opened_at_position, dispositions })
 }
 
 /// Returns a job to the worker that still has its attempt after the end of the lease, unless the run has moved on. So a worker that was cut
@@ -190,10 +190,10 @@ pub fn decide_held_attempt_action(
 pub(super) fn expire(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
-    bound: AttemptToken,
+    opened_at_position: AttemptToken,
     silent_ms: u64,
 ) -> Result<Reply, HandlerError> {
-    let session = load_session_unless_reopened(ctx, id, bound)?;
+    let session = load_session_unless_reopened(ctx, id, opened_at_position)?;
     let since = ctx.now().plus_millis(-i64::try_from(silent_ms.min(lease::MAX_MS)).unwrap_or(0));
     end_leases(ctx, id, session, since, silent_ms)
 }
@@ -249,10 +249,10 @@ fn end_leases(
 pub(super) fn close(
     ctx: &mut ApplyContext<'_>,
     id: SessionId,
-    bound: AttemptToken,
+    opened_at_position: AttemptToken,
     kept: &BTreeSet<RunId>,
 ) -> Result<Reply, HandlerError> {
-    let session = load_session_unless_reopened(ctx, id, bound)?;
+    let session = load_session_unless_reopened(ctx, id, opened_at_position)?;
     let most = kept.len().min(limits::SESSION_ATTEMPT_TOKENS_MAX) + limits::RUNS_PER_SESSION_EXPIRY_MAX + 1;
     let mut others = held_run_ids(ctx, id, None, most)?;
     others.retain(|run| !kept.contains(run));
@@ -309,14 +309,14 @@ pub(super) fn is_lease_expired(ctx: &ApplyContext<'_>, id: SessionId) -> Result<
     Ok(session.is_some_and(|session| session.silence.is_some()))
 }
 
-/// Returns a session whose newest opening is still `bound`.
+/// Returns a session whose newest opening is still `opened_at_position`.
 fn load_session_unless_reopened(
     ctx: &ApplyContext<'_>,
     id: SessionId,
-    bound: AttemptToken,
+    opened_at_position: AttemptToken,
 ) -> Result<Session, HandlerError> {
     let session = load_session(ctx, id)?;
-    if session.bound == bound {
+    if session.opened_at_position == opened_at_position {
         return Ok(session);
     }
     Err(Rejection::wrong_state(format!("session {id}"), "reopened", "the newer opening renewed its lease").into())

@@ -93,7 +93,7 @@ fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRu
 fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
     let task = ctx.task(id)?;
     ctx.change_status(id, |ctx, status| {
-        ctx.refresh_parent_names(id, &status.waits_for)?;
+        ctx.refresh_upstream_names(id, &status.waits_for)?;
         submit::queue_task(ctx, id, status, &task.spec.schedule, next)?;
         if status.pause.is_none() {
             ctx.update_task_state(status, None);

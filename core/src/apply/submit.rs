@@ -59,7 +59,7 @@ pub(super) fn submit(
     let mut status = TaskStatus::new(spec, policy, first);
     ctx.require_calendars(&spec.namespace, &spec.bounds)?;
     if let Schedule::After { parents, on, each: _ } = &spec.schedule {
-        ctx.find_parents(&mut status, parents, *on)?;
+        ctx.find_upstreams(&mut status, parents, *on)?;
     }
     if ctx.is_spooling() {
         ctx.set_status(id, None, Some(&status))?;
@@ -84,7 +84,7 @@ pub(super) fn queue_task(
     status.is_orphan = false;
     ctx.drop_runs_to_follow_of_old_schedule(id, status)?;
     if matches!(schedule, Schedule::After { .. }) {
-        return ctx.wait_for_parents(id, status);
+        return ctx.wait_for_upstreams(id, status);
     }
     if let (NextRun::At(at), Some(last)) = (next, status.last_scheduled)
         && schedule.is_periodic()

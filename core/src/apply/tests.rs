@@ -161,9 +161,9 @@ impl State {
             temporary: false,
         };
         match self.apply_one(open).0 {
-            Reply::Session { id, bound, dispositions } => {
+            Reply::Session { id, opened_at_position, dispositions } => {
                 let each = dispositions.into_iter().map(|(_, _, disposition)| disposition);
-                (id, bound, each.collect())
+                (id, opened_at_position, each.collect())
             }
             other => panic!("{other:?}"),
         }
@@ -214,8 +214,8 @@ fn fire(items: Vec<FireItem>) -> Command {
     Command::Fire { leader_since: Timestamp::EPOCH, items }
 }
 
-fn expire(session: SessionId, bound: AttemptToken, silent_ms: u64) -> Command {
-    Command::SessionExpire { session, bound, silent_ms }
+fn expire(session: SessionId, opened_at_position: AttemptToken, silent_ms: u64) -> Command {
+    Command::SessionExpire { session, opened_at_position, silent_ms }
 }
 
 /// The report of an attempt that started and succeeded at `at`.
@@ -352,11 +352,11 @@ fn overdue_runs_with_many_dependents_are_stopped_in_several_entries() {
 fn session_expiry_with_many_dependents_spans_several_entries() {
     let mut state = State::new();
     let runs = state.add_task_with_dependents(None, 100);
-    let (session, bound, _) = state.open_session(&[]);
+    let (session, opened_at_position, _) = state.open_session(&[]);
     state.assign(&runs, session);
     let cancel = runs.iter().map(|run| CommandWithOrigin::from_leader(Command::Cancel { run: *run }));
     state.apply(cancel.collect());
-    let expire = expire(session, bound, u64::MAX);
+    let expire = expire(session, opened_at_position, u64::MAX);
     let (done, entries) = repeat_until_done(&mut state, &expire, CHANGES_PER_COMMAND_MAX + ITEM_CHANGES_MAX);
     assert!(done == runs.len() as u64 && entries > 1, "{done} in {entries}");
     state.check();
@@ -370,7 +370,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     let trigger = || CommandWithOrigin::from_leader(Command::Trigger { task: TaskRef::Id(task), params: Vec::new() });
     state.apply((0..LIVE_RUNS_MAX).map(|_| trigger()).collect());
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
-    let (session, bound, _) = state.open_session(&[]);
+    let (session, opened_at_position, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
     let granted = RUNS_PER_SESSION_EXPIRY_MAX + 10;
     let grant = |&(run, token): &(RunId, AttemptToken)| {
@@ -383,7 +383,7 @@ fn session_expiry_resumes_after_runs_with_unexpired_leases() {
     for (silent_ms, count, more) in
         [(11_000, 0, true), (11_000, rest, false), (60_000, 0, true), (62_000, 10, true), (62_000, first, false)]
     {
-        let (reply, _) = state.apply_one(expire(session, bound, silent_ms));
+        let (reply, _) = state.apply_one(expire(session, opened_at_position, silent_ms));
         assert_eq!(reply, Reply::Count { count, more });
     }
     state.check();
@@ -394,9 +394,9 @@ fn worker_reconnecting_during_expiry_keeps_unreclaimed_runs() {
     let mut state = State::new();
     let task = state.add_task_with_max_runs();
     let runs: Vec<RunId> = (1..=LIVE_RUNS_MAX as u64).map(|n| RunId::new(task, n)).collect();
-    let (session, bound, _) = state.open_session(&[]);
+    let (session, opened_at_position, _) = state.open_session(&[]);
     let held = state.assign(&runs, session);
-    let expire = expire(session, bound, u64::MAX);
+    let expire = expire(session, opened_at_position, u64::MAX);
     let (Reply::Count { more: true, .. }, _) = state.apply_one(expire.clone()) else {
         panic!("expired in one entry");
     };

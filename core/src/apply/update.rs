@@ -53,10 +53,10 @@ pub(super) fn update(
     }
     ctx.check_needs(id, spec, policy, Some((&stored.spec, &old.policy)))?;
     ctx.rename_in_needs(&stored.spec, spec)?;
-    let waits_for = resolve_new_parents(ctx, id, &old, spec, next.is_some())?;
+    let waits_for = resolve_new_upstreams(ctx, id, &old, spec, next.is_some())?;
     let mut status = old.clone();
     update_name_and_label_indexes(ctx, id, &stored.spec, spec);
-    ctx.rename_parent(id, &stored.spec, spec)?;
+    ctx.rename_upstream(id, &stored.spec, spec)?;
     let is_renamed = stored.spec.name != spec.name;
     let task = ctx.replace_definition(id, stored, spec.clone())?;
     status.generation += 1;
@@ -104,7 +104,7 @@ fn check_update(
     }
     if reschedule
         && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot
-        && let Some(by) = ctx.find_follower(id)?
+        && let Some(by) = ctx.find_chained_downstream(id)?
     {
         let problem =
             format!("task {by} follows each run of this task, so it cannot run only once; change that task first");
@@ -129,7 +129,7 @@ fn check_update(
 }
 
 /// Returns the parents and the required ending of the new schedule, if the schedule changes.
-fn resolve_new_parents(
+fn resolve_new_upstreams(
     ctx: &ApplyContext<'_>,
     id: TaskId,
     status: &TaskStatus,
@@ -141,7 +141,7 @@ fn resolve_new_parents(
             let mut wanted = status.clone();
             wanted.kind = ScheduleKind::from_schedule(&spec.schedule);
             wanted.waits_for.clear();
-            ctx.find_parents(&mut wanted, parents, *on)?;
+            ctx.find_upstreams(&mut wanted, parents, *on)?;
             reject_dependency_cycle(ctx, id, &wanted)?;
             Ok((wanted.waits_for, wanted.waits_on))
         }
@@ -194,11 +194,11 @@ fn reject_dependency_cycle(ctx: &ApplyContext<'_>, id: TaskId, wanted: &TaskStat
     let refuse = |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
     let mut seen: BTreeSet<TaskId> = BTreeSet::new();
     let mut open: Vec<TaskId> = wanted.waits_for.clone();
-    while let Some(parent) = open.pop() {
-        if parent == id {
+    while let Some(upstream) = open.pop() {
+        if upstream == id {
             return Err(refuse(format!("task {id} would wait for itself, directly or through others")));
         }
-        if !seen.insert(parent) {
+        if !seen.insert(upstream) {
             continue;
         }
         if seen.len() > limits::CYCLE_SEARCH_MAX {
@@ -207,7 +207,7 @@ fn reject_dependency_cycle(ctx: &ApplyContext<'_>, id: TaskId, wanted: &TaskStat
                 "more than {most} tasks would have to end first, too many to check for a cycle; enqueue a new task instead"
             )));
         }
-        if let Some(status) = ctx.find_status(parent)? {
+        if let Some(status) = ctx.find_status(upstream)? {
             open.extend(status.waits_for);
         }
     }

@@ -407,11 +407,11 @@ impl TaskSpec {
             ));
         }
         // Each run of a follower has inputs of its own, so no other run makes up for it.
-        if self.is_follower() && !asks_for("overlap") {
+        if self.is_chained() && !asks_for("overlap") {
             policy.overlap = OverlapPolicy::QueueAll;
         }
         let cannot_queue = match policy.overlap {
-            OverlapPolicy::QueueAll => !self.is_follower(),
+            OverlapPolicy::QueueAll => !self.is_chained(),
             overlap => overlap == OverlapPolicy::QueueOne,
         };
         if policy.run.each_worker && cannot_queue {
@@ -436,14 +436,14 @@ impl TaskSpec {
                 debug_assert!(read.is_ok(), "{read:?}");
             }
         }
-        if self.is_follower() {
+        if self.is_chained() {
             // Its default came from its schedule, which may change.
             kept.overlap = defaults.overlap;
         }
         kept
     }
 
-    fn is_follower(&self) -> bool {
+    fn is_chained(&self) -> bool {
         ScheduleKind::from_schedule(&self.schedule) == ScheduleKind::Chained
     }
 }

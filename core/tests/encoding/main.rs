@@ -206,7 +206,7 @@ fn run() -> Run {
         rate_timer: Some(t(4)),
         tries: 2,
         tries_before: Some(1),
-        followed_try: Some(2),
+        reattach_try: Some(2),
         losses: 1,
         attempts_count: 4,
         attempts: vec![Attempt {
@@ -215,7 +215,7 @@ fn run() -> Run {
             assigned_at: t(1001),
             ended: Some(AttemptEnd::WorkerLost),
             at_most_once: true,
-            can_be_followed: true,
+            can_reattach: true,
             lease_ms: 120_000,
             time_limit_ms: Some(8),
             journal: 5,
@@ -423,7 +423,7 @@ fn encodings_match_the_golden_files() {
         node: Some(NodeId(7)),
         slots: 8,
         labels: BTreeMap::new(),
-        bound: TOKEN,
+        opened_at_position: TOKEN,
         opened_at: t(1),
         closing: true,
         silence: Some(sched_core::session::WorkerContactLoss {
@@ -445,7 +445,11 @@ fn encodings_match_the_golden_files() {
     let reply = StoredReply {
         call: Call::Move,
         content: 5,
-        reply: Reply::Session { id: SESSION, bound: TOKEN, dispositions: vec![(RUN, TOKEN, HeldAttemptAction::Kill)] },
+        reply: Reply::Session {
+            id: SESSION,
+            opened_at_position: TOKEN,
+            dispositions: vec![(RUN, TOKEN, HeldAttemptAction::Kill)],
+        },
     };
     assert_golden(Kind::Reply, &reply);
     let meta = SchedulerMetadata {

@@ -468,7 +468,7 @@ fn show_run(run: &Run, sessions: &[&Session]) -> state::Run {
         day: run.occurrence_time().as_millis(),
         paired_by: run.time_before_jitter.map(Timestamp::as_millis),
         phase,
-        follows: run.followed_run().map(key),
+        follows: run.upstream_run().map(key),
         is_needing: run.has_unmet_needs() && !run.state.is_terminal(),
         result: text(&run.result),
         inputs: run.inputs.iter().map(|(name, result)| (name.clone(), text(result))).collect(),

@@ -545,8 +545,8 @@ impl World {
             }
             for (task, line) in round {
                 // The same line can be the right plan for a follower's next run.
-                let is_follower = |id| self.state.tasks.get(&id).is_some_and(|task| task.kind == Kind::Follower);
-                if line.starts_with("fire") && !task.is_some_and(is_follower) {
+                let is_chained = |id| self.state.tasks.get(&id).is_some_and(|task| task.kind == Kind::Follower);
+                if line.starts_with("fire") && !task.is_some_and(is_chained) {
                     self.send("", task, line);
                 } else {
                     self.apply("", task, line);

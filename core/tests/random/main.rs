@@ -391,14 +391,14 @@ impl World {
             }
             30 => self.open(),
             31 => {
-                let (session, bound) = self.session_and_open_token();
+                let (session, opened_at_position) = self.session_and_open_token();
                 let silent_ms = self.rng.one_of([11_000, 31_000, 400_000]);
-                Command::SessionExpire { session, bound, silent_ms }
+                Command::SessionExpire { session, opened_at_position, silent_ms }
             }
             32 => {
-                let (session, bound) = self.session_and_open_token();
+                let (session, opened_at_position) = self.session_and_open_token();
                 let kept = (0..self.rng.below(4)).map(|_| self.run_id()).collect();
-                Command::SessionClose { session, bound, kept }
+                Command::SessionClose { session, opened_at_position, kept }
             }
             44 | 45 => workers::drain_or_undrain_command(&mut self.rng),
             33 => Command::Backfill {

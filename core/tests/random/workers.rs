@@ -57,7 +57,7 @@ impl World {
     pub(super) fn session_and_open_token(&mut self) -> (SessionId, AttemptToken) {
         let session = self.session();
         let record: Option<Session> = read_record(&self.tables, &Key::Session(session)).expect("readable");
-        (session, record.map_or(session.0, |session| session.bound))
+        (session, record.map_or(session.0, |session| session.opened_at_position))
     }
 
     pub(super) fn position(&mut self) -> Option<JournalPosition> {

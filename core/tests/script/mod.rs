@@ -153,7 +153,7 @@ impl ScriptRunner {
         let run: Run = self.read(&Key::Run(run_id(run))).expect("run exists");
         let text = |(task, result): &(String, Vec<u8>)| format!("{task}={}", String::from_utf8_lossy(result));
         let inputs: Vec<String> = run.inputs.iter().map(text).collect();
-        let follows = run.followed_run().map_or("-".to_owned(), |run| run.to_string());
+        let follows = run.upstream_run().map_or("-".to_owned(), |run| run.to_string());
         let (time, params) = (run.occurrence_time().as_millis(), &run.params);
         let _ = writeln!(out, "  follows={follows} time={time} params={params:?} inputs={inputs:?}");
     }
@@ -212,7 +212,7 @@ impl ScriptRunner {
             return (session, token(word));
         }
         let record: Option<Session> = self.read(&Key::Session(session));
-        (session, record.map_or(session.0, |session| session.bound))
+        (session, record.map_or(session.0, |session| session.opened_at_position))
     }
 
     /// Returns the token in the line, or the run's current one.
@@ -401,9 +401,9 @@ impl ScriptRunner {
                 temporary: line.options.contains_key("temporary"),
             },
             "expire" => {
-                let (session, bound) = self.session_and_open_token(line, word(0));
+                let (session, opened_at_position) = self.session_and_open_token(line, word(0));
                 let silent_ms = line.number("silent").unwrap_or(11_000);
-                Command::SessionExpire { session, bound, silent_ms }
+                Command::SessionExpire { session, opened_at_position, silent_ms }
             }
             "abandon" => Command::SessionAbandon { session: self.session_and_open_token(line, word(0)).0 },
             "searched-again" => Command::SearchedAgain {
@@ -441,9 +441,9 @@ impl ScriptRunner {
                 Command::Expand { run, generation, workers }
             }
             "close" => {
-                let (session, bound) = self.session_and_open_token(line, word(0));
+                let (session, opened_at_position) = self.session_and_open_token(line, word(0));
                 let kept = line.list("keep").map(run_id).collect();
-                Command::SessionClose { session, bound, kept }
+                Command::SessionClose { session, opened_at_position, kept }
             }
             "retain" | "retain-oldest" => {
                 let tasks = line.plain.iter().map(|w| TaskId(w.parse().expect("id")));

@@ -539,7 +539,7 @@ pub(super) mod tests {
             session_open_command(),
             Command::Assign { items: vec![AssignItem::new(run, session)] },
             Command::Grant { run, token: token(3), session, position: None },
-            Command::SessionExpire { session, bound: token(2), silent_ms: u64::MAX },
+            Command::SessionExpire { session, opened_at_position: token(2), silent_ms: u64::MAX },
         ];
         let mut tables = MemTables::new();
         for (index, command) in (1..).zip(commands) {

@@ -61,7 +61,7 @@ async fn expire_session(shared: &SharedNodeState, term: &LeaderTerm, expiry: Due
     }
     let command = Command::SessionExpire {
         session,
-        bound: expiry.bound,
+        opened_at_position: expiry.opened_at_position,
         silent_ms: u64::try_from(expiry.silence.as_millis()).unwrap_or(u64::MAX),
     };
     // Any other rejection means that the session was opened again.
@@ -75,9 +75,9 @@ async fn expire_session(shared: &SharedNodeState, term: &LeaderTerm, expiry: Due
     match state::session(&shared.replica.view(), session).or_stop() {
         None => term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
         Some(stays) => match stays.silence {
-            Some(silence) => term.registry.schedule_next_expiry(session, stays.bound, silence),
+            Some(silence) => term.registry.schedule_next_expiry(session, stays.opened_at_position, silence),
             // The connection that opened it again renews the lease, unless it broke before.
-            None => term.registry.restart_lease(session, stays.bound),
+            None => term.registry.restart_lease(session, stays.opened_at_position),
         },
     }
 }

@@ -66,7 +66,7 @@ pub(crate) struct SessionParams {
     /// Takes no new runs.
     pub(crate) draining: bool,
     /// Log position of the opening.
-    pub(crate) bound: AttemptToken,
+    pub(crate) opened_at_position: AttemptToken,
 }
 
 struct SessionEntry {
@@ -77,7 +77,7 @@ struct SessionEntry {
     queues: BTreeSet<String>,
     namespaces: AllowList,
     /// Log position of the latest opening. An expiry command names it.
-    bound: AttemptToken,
+    opened_at_position: AttemptToken,
     slots: u32,
     prefetch: u32,
     /// Runs that have a slot, with their attempts. Those without one are being assigned.
@@ -148,7 +148,7 @@ impl Lease {
 /// A `SessionExpire` that is due.
 pub(super) struct DueSessionExpiry {
     pub(super) session: SessionId,
-    pub(super) bound: AttemptToken,
+    pub(super) opened_at_position: AttemptToken,
     pub(super) worker: String,
     pub(super) silence: Duration,
     /// The session's own lease has just expired.
@@ -210,7 +210,7 @@ impl WorkerRegistry {
                 queues: session.queues,
                 namespaces: session.namespaces,
                 draining: session.closing,
-                bound: session.bound,
+                opened_at_position: session.opened_at_position,
             };
             state.insert(id, opened, lease);
         }
@@ -294,19 +294,24 @@ impl WorkerRegistry {
     }
 
     /// Restarts the lease of a session that was opened again while it was being expired.
-    pub(super) fn restart_lease(&self, id: SessionId, bound: AttemptToken) {
+    pub(super) fn restart_lease(&self, id: SessionId, opened_at_position: AttemptToken) {
         if let Some(entry) = self.state.lock().sessions.get_mut(&id)
-            && entry.bound <= bound
+            && entry.opened_at_position <= opened_at_position
         {
-            entry.bound = bound;
+            entry.opened_at_position = opened_at_position;
             entry.lease = Lease::with_full_duration(self.clock.since_boot());
         }
     }
 
     /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
-    pub(super) fn schedule_next_expiry(&self, id: SessionId, bound: AttemptToken, silence: WorkerContactLoss) {
+    pub(super) fn schedule_next_expiry(
+        &self,
+        id: SessionId,
+        opened_at_position: AttemptToken,
+        silence: WorkerContactLoss,
+    ) {
         if let Some(entry) = self.state.lock().sessions.get_mut(&id)
-            && entry.bound == bound
+            && entry.opened_at_position == opened_at_position
             && entry.lease.expired
         {
             let record_at = Duration::from_millis(silence.ms).saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
@@ -449,7 +454,7 @@ impl WorkerRegistry {
                 entry.progress.clear();
                 DueSessionExpiry {
                     session,
-                    bound: entry.bound,
+                    opened_at_position: entry.opened_at_position,
                     worker: entry.worker.clone(),
                     silence: entry.lease.worker_silence_duration(now),
                     is_first: !std::mem::replace(&mut entry.lease.expired, true),
@@ -498,7 +503,7 @@ impl State {
             dedicated: opened.dedicated,
             queues: opened.queues,
             namespaces: opened.namespaces,
-            bound: opened.bound,
+            opened_at_position: opened.opened_at_position,
             slots: opened.slots,
             prefetch: opened.prefetch,
             held: HashMap::new(),

@@ -135,7 +135,7 @@ pub(super) struct WorkerConnection {
     caller: Caller,
     pub(super) session: SessionId,
     /// Log position of its opening.
-    pub(super) bound: AttemptToken,
+    pub(super) opened_at_position: AttemptToken,
     worker: String,
     pub(super) link: Arc<Link>,
 }
@@ -259,8 +259,9 @@ pub(super) async fn open_session(
     }
     let (journal, slots) = (*journal, *slots);
     let (labels, queues) = (labels.clone(), queues.clone());
-    let (id, bound, dispositions) = match propose_item(shared, worker_proposal_item(caller, command)).await {
-        Ok(Reply::Session { id, bound, dispositions }) => (id, bound, dispositions),
+    let (id, opened_at_position, dispositions) = match propose_item(shared, worker_proposal_item(caller, command)).await
+    {
+        Ok(Reply::Session { id, opened_at_position, dispositions }) => (id, opened_at_position, dispositions),
         Ok(_) => {
             return Err(convert::failure(FailureKind::Internal, "unexpected reply to the opening of a session"));
         }
@@ -282,7 +283,7 @@ pub(super) async fn open_session(
         queues,
         namespaces,
         draining,
-        bound,
+        opened_at_position,
         dedicated,
     };
     if !term.registry.attach_link(id, opened, link, || shared.replica.view()).or_stop() {
@@ -294,7 +295,7 @@ pub(super) async fn open_session(
     let held = assigned_runs_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
     send_in_parts(link, held);
     tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
-    Ok(WorkerConnection { caller: caller.clone(), session: id, bound, worker, link: link.clone() })
+    Ok(WorkerConnection { caller: caller.clone(), session: id, opened_at_position, worker, link: link.clone() })
 }
 
 /// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name continue.
@@ -421,10 +422,10 @@ impl WorkerConnection {
     /// Closes the session of a worker that has left. Runs that were assigned while it said goodbye start elsewhere without waiting for a
     /// lease. Those that it has `kept` wait for its return.
     async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
-        let (session, bound) = (self.session, self.bound);
+        let (session, opened_at_position) = (self.session, self.opened_at_position);
         let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
         let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0)).collect();
-        let close = worker_proposal_item(&self.caller, Command::SessionClose { session, bound, kept });
+        let close = worker_proposal_item(&self.caller, Command::SessionClose { session, opened_at_position, kept });
         loop {
             match propose_item(shared, close.clone()).await {
                 Ok(Reply::Count { more: true, .. }) => {}

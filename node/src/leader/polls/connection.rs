@@ -292,7 +292,7 @@ impl PolledConnection {
         let (mut start, mut bytes, mut message) = (Vec::new(), 0, FromWorker::default());
         let view = self.shared.replica.shared_view();
         // A poll that creates a session may be a late one of a worker that has left. A grant would make the run LOST.
-        let may_grant = !self.is_new || self.worker.bound != self.worker.session.0;
+        let may_grant = !self.is_new || self.worker.opened_at_position != self.worker.session.0;
         let has_several = self.running.len() + self.offered.len() > 1;
         self.offered.retain(|key @ (token, run), offer| {
             let run = state::read_run(&view, *run).or_stop();

@@ -35,7 +35,7 @@ fn session_params(worker: &str, slots: u32) -> SessionParams {
         queues: BTreeSet::new(),
         namespaces: AllowList::ANY,
         draining: false,
-        bound: token(1),
+        opened_at_position: token(1),
         dedicated: false,
     }
 }
@@ -177,7 +177,7 @@ fn leases_expire_without_a_confirmed_heartbeat() {
     let newer = token(9);
     registry.restart_lease(session(1), newer);
     let (after, expiry) = first_expiry(&registry, registry.clock.since_boot());
-    assert_eq!((after, expiry.bound), (11, newer));
+    assert_eq!((after, expiry.opened_at_position), (11, newer));
 }
 
 #[test]
@@ -190,12 +190,12 @@ fn time_without_a_quorum_does_not_count_against_leases() {
     let (after, first) = first_expiry(&registry, back);
     assert_eq!((after, first.silence.as_secs(), first.is_first), (12, 12, true));
     let silence = |ms, next_ms| WorkerContactLoss { since: sched_core::Timestamp::EPOCH, ms, next_ms, resume: None };
-    registry.schedule_next_expiry(session(1), first.bound, silence(12_000, 19_000));
+    registry.schedule_next_expiry(session(1), first.opened_at_position, silence(12_000, 19_000));
     assert!(rx.try_recv().unwrap().unwrap().refused.is_some());
     let back = back + first.silence + outage;
     let (after, second) = first_expiry(&registry, back);
     assert_eq!((after, second.silence.as_secs(), second.is_first), (5, 17, false));
-    registry.schedule_next_expiry(session(1), first.bound, silence(17_000, 19_000));
+    registry.schedule_next_expiry(session(1), first.opened_at_position, silence(17_000, 19_000));
     let (after, third) = first_expiry(&registry, back + WORKER_SILENCE_COMMIT_INTERVAL);
     assert_eq!((after, third.silence.as_secs()), (2, 19));
 }

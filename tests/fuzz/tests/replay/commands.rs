@@ -159,9 +159,9 @@ pub(crate) fn one_of_each_kind() -> Vec<Command> {
         Command::Resolve { run: run(1), resolution: LostRunOutcome::Retry },
         Command::ResetClock { to: timestamp(NOW - 1) },
         Command::SetZoneData { version: "2026f".into() },
-        Command::SessionExpire { session: SESSION, bound: token(2), silent_ms: 11_000 },
+        Command::SessionExpire { session: SESSION, opened_at_position: token(2), silent_ms: 11_000 },
         Command::SessionAbandon { session: SESSION },
-        Command::SessionClose { session: SESSION, bound: token(2), kept: Default::default() },
+        Command::SessionClose { session: SESSION, opened_at_position: token(2), kept: Default::default() },
         Command::AssignSubmitted { session: SESSION },
         Command::Retain { expired: vec![TaskId(1)], oldest: vec![TaskId(2)], requests_until: timestamp(NOW) },
         Command::Backfill {

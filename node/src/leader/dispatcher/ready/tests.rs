@@ -59,7 +59,7 @@ impl Leader {
             queues: ["a", "b"].map(str::to_owned).into(),
             namespaces: AllowList::ANY,
             draining: false,
-            bound: WORKER.0,
+            opened_at_position: WORKER.0,
             dedicated: false,
         };
         registry.attach_link(WORKER, opened, &Link::new().0, MemTables::new).unwrap();
