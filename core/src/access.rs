@@ -1,15 +1,15 @@
 //! Access control: access tokens with roles, rules of namespaces, secrets, and the audit log.
 //!
-//! A caller authenticates with a token. The API layer compares the secret with the hash in the token's record, and passes on the token's id:
-//! the [`Principal`] of the command. `apply` then decides at the command's place in the log. So a revocation holds for every later command,
-//! whichever node has forwarded it. Reads are decided by the same [`Access`], on the view that they read.
+//! A caller authenticates with a token. The API layer compares the secret with the hash in the token's record, and passes on the token's
+//! id: the [`Principal`] of the command. `apply` then decides at the command's place in the log. So a revocation holds for every later
+//! command, whichever node has forwarded it. Reads are decided by the same [`Access`], on the view that they read.
 //!
 //! [`Call::permission`](crate::call::Call::permission) is the one table of what each call needs. Records of other namespaces look like
 //! records that do not exist.
 //!
-//! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the call by its name. [`Access::read`] says what a token
-//! may do, and [`Access::check_call`] whether that includes the call; for each record that a reply contains, [`Access::can_access_task`] decides. Before a
-//! task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
+//! The API layer needs three things. [`Call::from_name`](crate::call::Call::from_name) finds the call by its name. [`Access::read`] says
+//! what a token may do, and [`Access::check_call`] whether that includes the call; for each record that a reply contains,
+//! [`Access::can_access_task`] decides. Before a task is submitted and before it starts, [`NamespaceRules::check`] checks its action.
 //!
 //! Not here: secrets of tokens and their comparison (`sched-trust`), rate limits, and decryption. They need randomness, clocks or keys.
 
@@ -101,7 +101,7 @@ pub struct Access {
 impl Access {
     /// Reads what a caller may do. A token expires by the time of the state; while that stands still, the token stays valid.
     ///
-    /// The inner error is the answer to the caller: the token is unknown, revoked or expired.
+    /// The inner error is the reply to the caller: the token is unknown, revoked or expired.
     ///
     /// # Errors
     /// When the tables cannot be read.
@@ -158,7 +158,7 @@ impl Access {
     }
 
     /// Checks that the principal may make a call, and that it has access to the namespace that the call names. Without a namespace, the
-    /// caller checks [`sees`](Self::can_access_namespace) for each record.
+    /// caller checks [`can_access_namespace`](Self::can_access_namespace) for each record.
     ///
     /// # Errors
     /// The error names the missing right.
@@ -197,7 +197,7 @@ impl Access {
         }
     }
 
-    /// Leaves out the grants whose role is too low for a call. Handlers get this access, so they only ask where the caller has any.
+    /// Leaves out the grants whose role is too low for a call. Handlers then need to check only namespaces and tasks, and no roles.
     #[must_use]
     pub fn for_call(mut self, call: Call) -> Self {
         if let Some(needed) = call.permission().filter(|_| !self.rights.more.is_empty()) {
@@ -207,7 +207,7 @@ impl Access {
                 namespaces: namespaces.clone(),
                 tasks: tasks.clone(),
             });
-            // Without any, `check_call` refuses the call.
+            // If no grant is left, `check_call` refuses the call.
             self.rights = Rights::from_grants(grants).unwrap_or(self.rights);
         }
         self

@@ -44,15 +44,15 @@ pub struct CalendarSource {
     pub url: String,
     /// Zone of days and of times without one, an IANA name. If empty, the file names it.
     pub zone: String,
-    /// Only events with one of these texts count; empty for all.
+    /// Only events with one of these strings count; empty for all.
     pub only: Vec<String>,
-    /// Events with one of these texts do not count.
+    /// Events with one of these strings do not count.
     pub except: Vec<String>,
     /// Days and intervals that stay open, as people write them.
     pub open: Vec<String>,
     /// Closes the time outside of the events.
     pub invert: bool,
-    /// Refuses the file if anything in it cannot be read.
+    /// Rejects the file if anything in it cannot be read.
     pub strict: bool,
 }
 

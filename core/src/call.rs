@@ -1,4 +1,7 @@
 //! The table of calls: who may make each, which node answers it, and how long it takes. Nodes and clients read it.
+//!
+//! Each call is one row, so authorization, forwarding and timeouts cannot disagree about it. The messages of a call are not here, but in
+//! the `.proto` files.
 
 use crate::access::Role;
 use serde::{Deserialize, Serialize};
@@ -27,11 +30,11 @@ pub enum AnsweredBy {
 pub enum ExpectedCallDuration {
     /// A proposal or a read.
     Short,
-    /// Several of them. A client waits for one node until its deadline, instead of asking the next.
+    /// Several proposals or reads. A client waits for one node until its deadline, instead of asking the next.
     Slow,
     /// As long as the caller wants.
     Long,
-    /// The same, and its request is a stream.
+    /// As long as the caller wants, and the request is a stream.
     Stream,
 }
 
@@ -66,7 +69,7 @@ macro_rules! calls {
                 role.map(|role| Permission { role, everywhere })
             }
 
-            /// Whether the call changes the state, so that a lost answer leaves its outcome unknown.
+            /// Whether the call changes the state, so that a lost reply leaves its outcome unknown.
             pub fn changes_state(self) -> bool {
                 match self { $(Call::$name => calls!(@changes $effect),)* }
             }

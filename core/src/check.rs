@@ -1,4 +1,7 @@
 //! The invariants of the state, one function each. The check reads the whole state; tests, the simulation and operators run it.
+//!
+//! Indexes and counters repeat what the records say, so most invariants compute them again from the records and compare. A [`Checker`]
+//! keeps the decoded state in memory, which makes a check after every step affordable. Nothing here repairs a state.
 
 mod audit;
 
@@ -39,7 +42,7 @@ struct State {
     runs: BTreeMap<RunId, Run>,
     spool: BTreeMap<u64, SpoolOp>,
     sessions: BTreeMap<crate::ids::SessionId, Session>,
-    /// By encoded key.
+    /// Absent workers. This map and all others with bytes as keys use the encoded key of the record.
     absent: BTreeMap<Vec<u8>, AbsentWorker>,
     groups: BTreeMap<Vec<u8>, GroupCapacity>,
     start_logs: BTreeMap<Vec<u8>, StartLog>,
@@ -548,7 +551,7 @@ fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<Stri
     }
 }
 
-/// Each parent lists exactly the tasks that wait for it, counts them, and has not ended.
+/// Each upstream task lists exactly the tasks that wait for it, counts them, and has not ended.
 fn upstreams_list_waiting_tasks(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     let mut counts: BTreeMap<TaskId, u32> = BTreeMap::new();
@@ -596,7 +599,7 @@ fn needs_are_indexed_and_hold_runs_back(state: &State, findings: &mut Vec<String
     }
 }
 
-/// The copies of followed runs are those that the tasks list, and a task that has ended lists none.
+/// The stored copies of upstream runs are those that the tasks list, and a task that has ended lists none.
 fn tasks_list_the_runs_to_follow(state: &State, findings: &mut Vec<String>) {
     let mut expected = BTreeSet::new();
     for (id, status) in &state.statuses {

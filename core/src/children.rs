@@ -22,7 +22,7 @@ pub struct Child {
     pub lost_until: Option<Timestamp>,
 }
 
-/// The children of a parent. Those that are in none of the counts wait or run.
+/// The children of a parent. A child that still waits or runs is counted only in `total`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Children {
     /// Number of the first child.
@@ -68,7 +68,7 @@ impl Children {
         }
     }
 
-    /// Returns the state in which the parent ends. One whose children were all skipped has done nothing, so it has not finished.
+    /// Returns the state in which the parent ends. A parent whose children were all skipped has done nothing, so it has not finished.
     pub fn outcome(&self) -> RunState {
         if self.failed > 0 {
             RunState::Failed

@@ -1,4 +1,7 @@
-//! Commands, replies and rejects.
+//! Commands and their replies: the only way to change the state.
+//!
+//! A command is stored in the log and applied by every replica, so it carries all that replicas could compute differently, such as next run
+//! times. It often names the generation that the leader saw, so that an outdated plan is rejected. The rules are in [`crate::apply`].
 
 mod access;
 mod effect;
@@ -46,8 +49,8 @@ pub struct Entry {
 pub struct CommandWithOrigin {
     /// Identifies retries. Absent for the leader's own commands, whose checks make retries harmless.
     pub request: Option<RequestKey>,
-    /// Hash of the request as the caller sent it: a request key belongs to one content. The command itself can differ between retries, because
-    /// the leader computes parts of it.
+    /// Hash of the request as the caller sent it: a request key belongs to one content. The command itself can differ between retries,
+    /// because the leader computes parts of it.
     pub content: u64,
     /// Caller.
     pub principal: Principal,
@@ -252,7 +255,7 @@ pub enum Command {
     SessionClose {
         /// Session to close.
         session: SessionId,
-        /// The opening that the worker has left; rejected if there is a newer one.
+        /// Log position of the `SessionOpen` that the worker is closing; rejected if there is a newer one.
         opened_at_position: AttemptToken,
         /// Runs that continue under their leases.
         kept: BTreeSet<RunId>,
@@ -387,7 +390,7 @@ pub enum Command {
     Beat,
     /// Deletes notifications that were sent or given up.
     NoticesDone {
-        /// Their numbers.
+        /// Numbers of the notifications.
         numbers: Vec<u64>,
     },
     /// Opens and closes the problems that the leader has found, and notifies their receivers.

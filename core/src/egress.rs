@@ -142,7 +142,7 @@ const IPV4_EMBEDDING_RANGES: [(Network, u32); 5] = [
     (Network::v6([0x2002, 0, 0, 0], 0, 16), 80),
 ];
 
-/// Returns the address that decides: for IPv6 addresses that stand for an IPv4 address, that one.
+/// Returns the address that the rules are applied to. For an IPv6 address that embeds an IPv4 address, that is the embedded address.
 fn canonical_address(address: IpAddr) -> u128 {
     let bits = match address {
         IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),

@@ -1,10 +1,13 @@
-//! Errors: rejects are answers, faults stop the node.
+//! The two kinds of errors of the state machine.
+//!
+//! A [`Rejection`] follows from the command and the state, so every replica gives the same reply and goes on. A [`StorageFault`] concerns
+//! one machine, which must stop so that it does not diverge from the others. Network errors belong to other crates.
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId, TaskRef};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
-/// A refusal. It is the same on every replica and changes nothing.
+/// A rejection. It is the same on every replica and changes nothing.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, thiserror::Error)]
 pub enum Rejection {
     /// The task, run, calendar or worker does not exist.
@@ -137,12 +140,12 @@ pub enum Rejection {
         /// The name.
         name: String,
     },
-    /// The task that another one is to follow does not exist.
+    /// An upstream task does not exist.
     #[error("{field}: there is no task {name} in namespace {namespace:?}")]
     UnknownUpstream {
         /// Field that names it.
         field: String,
-        /// Namespace of the following task.
+        /// Namespace of the downstream task.
         namespace: String,
         /// Its name or id, as it was given.
         name: String,
@@ -150,17 +153,17 @@ pub enum Rejection {
 }
 
 impl Rejection {
-    /// Returns the refusal of an invalid field.
+    /// Returns the rejection of an invalid field.
     pub fn invalid(field: impl Into<String>, problem: impl Into<String>) -> Self {
         Rejection::Invalid { field: field.into(), problem: problem.into() }
     }
 
-    /// Returns the refusal of a subject that does not exist.
+    /// Returns the rejection of a subject that does not exist.
     pub fn not_found(what: impl Into<String>) -> Self {
         Rejection::NotFound { what: what.into() }
     }
 
-    /// Returns the refusal of a task that does not exist.
+    /// Returns the rejection of a task that does not exist.
     pub fn unknown_task(task: &TaskRef) -> Self {
         match task.clone() {
             TaskRef::Id(id) => Rejection::not_found(format!("task {id}")),
@@ -168,12 +171,12 @@ impl Rejection {
         }
     }
 
-    /// Returns the refusal of a subject that is in the wrong state.
+    /// Returns the rejection of a subject that is in the wrong state.
     pub fn wrong_state(what: impl Into<String>, state: impl Into<String>, expected: impl Into<String>) -> Self {
         Rejection::WrongState { what: what.into(), state: state.into(), expected: expected.into() }
     }
 
-    /// Returns the refusal of a call that exceeds a limit for now.
+    /// Returns the rejection of a call that exceeds a limit for now.
     pub fn overloaded(what: impl Into<String>, retry_after_ms: u64) -> Self {
         Rejection::Overloaded { what: what.into(), retry_after_ms }
     }

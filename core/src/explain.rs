@@ -1,4 +1,7 @@
 //! Explains in sentences why a task or run is in its state, what comes next, and what could prevent it. Reads only the state tables.
+//!
+//! The sentences are made here so that all front ends show the same. They are never stored. Facts that need time zone data come from the
+//! caller, as [`NextOccurrenceFacts`].
 
 use crate::access::NamespaceRules;
 use crate::calendar::CALENDAR_END_WARNING_MS;

@@ -1,4 +1,6 @@
-//! The workers of a run on each worker: which ones get a child, and why one cannot take its child.
+//! Selects the workers for a run on each worker ([`crate::children`]), and finds out why a worker cannot take its child.
+//!
+//! Absent workers are selected too, so that a machine that is down causes a failure instead of being left out unnoticed.
 
 use crate::error::StorageFault;
 use crate::ids::SessionId;
@@ -61,7 +63,8 @@ pub fn absent_workers(view: &impl View) -> Result<Vec<AbsentWorker>, StorageFaul
     keys::Absent::prefix().values(view, WORKERS_READ_MAX)
 }
 
-/// Returns the names of the workers that get a child of a parent. Of too many, it returns one more than the limit, so that the run fails.
+/// Returns the names of the workers that get a child of a parent. If there are too many, it returns one more than the limit, so that the
+/// run fails.
 ///
 /// # Errors
 /// When the tables cannot be read.

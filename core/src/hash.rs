@@ -1,4 +1,6 @@
 //! Hashes that are the same on every node and in every release: keys on disk, jitter and `H` in cron expressions depend on them.
+//!
+//! The hasher of the standard library may change between releases, so nothing that is stored can use it.
 
 use sha2::{Digest, Sha256};
 

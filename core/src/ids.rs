@@ -1,4 +1,7 @@
 //! Identifiers: serial numbers, log positions and request keys.
+//!
+//! Replicas must create the same ids without randomness, so tasks and runs are counted, and attempts and sessions are named by their
+//! position in the log. Each id has its own type, so that they cannot be mixed up.
 
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};

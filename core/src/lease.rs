@@ -1,15 +1,18 @@
 //! Leases: how long the cluster waits for a silent worker. `docs/contributing/protocol.md` has the rules.
+//!
+//! A worker without contact stops its attempts shortly before their lease ends, and the leader takes them back shortly after. Both compute
+//! their margins here, so that they agree. They measure the time themselves.
 
 use std::time::Duration;
 
 /// Lease of a session, and the shortest of an attempt, in milliseconds.
 pub const SESSION_LEASE_MS: u64 = 10_000;
-/// Shortest lease of a run that must be [alone](crate::queue::Isolation::Alone). It [needs a grant](needs_grant), so the death of its worker
-/// does not count against the run while it waits there.
+/// Shortest lease of a run that must be [alone](crate::queue::Isolation::Alone). It [needs a grant](needs_grant), so the death of its
+/// worker does not count against the run while it waits there.
 pub const LONE_RUN_LEASE_MS_MIN: u64 = SESSION_LEASE_MS + 1000;
 /// Default lease of an action that survives its worker: longer than an upgrade, a restart or a short outage of the network.
 pub const DETACHED_ACTION_LEASE_DEFAULT_MS: u64 = 5 * 60 * 1000;
-/// Longest lease: a dead machine holds the place of its runs for this long.
+/// Longest lease: a dead machine holds up its runs for this long.
 pub const MAX_MS: u64 = 24 * 60 * 60 * 1000;
 
 /// Returns the silence after which the leader ends a lease: 1 % more for clocks that differ in rate, and a margin.
@@ -26,14 +29,15 @@ pub fn stop_and_kill_timeouts(lease: Duration) -> (Duration, Duration) {
     (lease - 2 * margin, lease - margin)
 }
 
-/// Whether an attempt starts only after a `Grant`. Without one, the end of the session's lease takes it back, because it cannot have started.
+/// Whether an attempt starts only after a `Grant`. Without one, the end of the session's lease takes it back, because it cannot have
+/// started.
 pub const fn needs_grant(at_most_once: bool, lease_ms: u64) -> bool {
     at_most_once || lease_ms > SESSION_LEASE_MS
 }
 
 /// Returns the default lease of an action that survives its worker. `period_ms` is the time between two occurrences of a recurring task.
 ///
-/// The leader's count ends within one period, so a dead machine costs at most one further occurrence.
+/// The lease and its margin end within one period, so a dead machine costs at most one further occurrence.
 pub fn default_detached_lease_ms(period_ms: Option<u64>) -> u64 {
     period_ms.map_or(DETACHED_ACTION_LEASE_DEFAULT_MS, |period| {
         (period / 10 * 9).clamp(SESSION_LEASE_MS, DETACHED_ACTION_LEASE_DEFAULT_MS)

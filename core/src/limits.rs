@@ -1,4 +1,7 @@
 //! Limits that the state machine enforces, each with its reason.
+//!
+//! Every replica applies entries one at a time, so a single unbounded command would stall the cluster. The limits are constants, not
+//! settings of a node, because all replicas must decide alike.
 
 /// Longest task, namespace, label, worker or owner name in bytes: fits easily into an index key.
 pub const NAME_BYTES_MAX: usize = 256;
@@ -24,10 +27,10 @@ pub const ENTRY_BYTES_MAX: usize = 1024 * 1024;
 pub const RECORD_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Items of one `Fire`, `Assign`, `Due`, `Drain` or `Retain`: bounds one round of a leader duty.
 pub const ITEMS_PER_COMMAND_MAX: usize = 512;
-/// Changes of the tables after which such a command, or `SessionExpire`, leaves its other items to the next round: one item can change
-/// thousands of records.
+/// Changes of the tables after which a command with many items, or `SessionExpire`, leaves its other items to the next round: one item can
+/// change thousands of records.
 pub const CHANGES_PER_COMMAND_MAX: usize = 20_000;
-/// Changes of the tables after which an entry refuses further requests, which clients then repeat, and results of attempts, which the
+/// Changes of the tables after which an entry rejects further requests, which clients then repeat, and results of attempts, which the
 /// leader then proposes again. Only entries whose commands change a hundred records each reach it.
 pub const ENTRY_CHANGES_MAX: usize = 100_000;
 /// Bytes of a record that count as one more change, so that the limits of changes also bound memory: to about 20 MB and 100 MB.
@@ -46,14 +49,15 @@ pub const UNFINISHED_CHILDREN_MAX: usize = 4000;
 pub const CHILD_OUTPUT_TAIL_BYTES_MAX: usize = 1024;
 /// How long the cluster remembers a worker without a session: longer than most repairs take.
 pub const ABSENT_WORKER_AGE_MS_MAX: i64 = 7 * 86_400_000;
-/// Workers without a session that the cluster remembers of one token: they alone cannot give a run too many children.
+/// Workers without a session that the cluster remembers of one token: few enough that one token cannot push a run over the limit of
+/// children.
 pub const ABSENT_WORKERS_PER_TOKEN_MAX: usize = CHILDREN_MAX / 2;
 /// How long replies to requests of the client library are remembered.
 pub const REQUEST_TTL_MS: i64 = 10 * 60 * 1000;
 /// How long replies under a caller's key are remembered.
 pub const CALLER_KEY_TTL_MS: i64 = 24 * 60 * 60 * 1000;
-/// Remembered replies to the client library: more than a cluster can give in that time. At the limit, calls are rejected with a retry delay; no
-/// reply is forgotten early.
+/// Remembered replies to the client library: more than a cluster can give in that time. At the limit, calls are rejected with a retry
+/// delay; no reply is forgotten early.
 pub const STORED_REPLIES_MAX: u64 = 100_000_000;
 /// Default number of callers' keys that each namespace may have: 115 a second, at about 150 bytes each.
 pub const REQUEST_KEYS_DEFAULT: u64 = 10_000_000;
@@ -79,7 +83,8 @@ pub const WORKER_LOSSES_MAX: u32 = 5;
 pub const SUSPECT_LOSSES_MIN: u32 = 2;
 /// Age up to which an occurrence that came due without a leader is late, not missed.
 pub const MISSED_THRESHOLD_MS: i64 = 15_000;
-/// Longest wait within a burst that does not count as lateness. Beyond it the cluster is overloaded, and the missed-run policies reduce the load.
+/// Longest wait within a burst that does not count as lateness. Beyond it the cluster is overloaded, and the missed-run policies reduce the
+/// load.
 pub const BACKLOG_WAIT_MS_MAX: i64 = 15 * 60 * 1000;
 /// Attempts stored in full in a run's record; older ones are only counted.
 pub const ATTEMPTS_KEPT_MAX: usize = 8;
@@ -95,7 +100,7 @@ pub const UPSTREAMS_MAX: usize = 100;
 pub const NEEDS_MAX: usize = 16;
 /// Tasks that may wait for one task: all are released in one step.
 pub const DEPENDENTS_MAX: u32 = 1000;
-/// Ended runs that one task still has to follow: a whole backfill. Further ones get a ledger line.
+/// Ended upstream runs that may wait for a run of one downstream task: enough for a whole backfill. Further ones get a ledger line.
 pub const RUNS_TO_FOLLOW_MAX: u64 = BACKFILL_MAX as u64;
 /// Occurrences that one backfill creates.
 pub const BACKFILL_MAX: usize = 1000;
@@ -115,7 +120,7 @@ pub const OUTCOME_RECORDS_MAX: u32 = 20_000;
 pub const RETRIED_RUN_KEPT_MS: i64 = 60 * 60 * 1000;
 /// Parameters of a manual trigger.
 pub const TRIGGER_PARAMS_MAX: usize = 32;
-/// Names and values of these parameters in bytes: one step copies them to all followers.
+/// Names and values of a trigger's parameters in bytes: one step copies them to all downstream tasks.
 pub const TRIGGER_PARAMS_BYTES_MAX: usize = 16 * 1024;
 /// Longest duration in a policy: ten years.
 pub const DURATION_MS_MAX: u64 = 10 * 366 * 24 * 60 * 60 * 1000;
@@ -155,7 +160,7 @@ pub const CALENDARS_MAX: u64 = 100;
 pub const CALENDARS_TOTAL_MAX: u64 = 2000;
 /// Days and intervals of one calendar, which is one record: enough for one day a week over forty years.
 pub const CALENDAR_ENTRIES_MAX: usize = 2000;
-/// Texts of each kind with which a calendar's source chooses events, and times that it keeps open.
+/// Entries in each list of a calendar's source: `only`, `except` and `open`.
 pub const CALENDAR_SOURCE_FILTERS_MAX: usize = 32;
 /// Longest stored reason for which a source could not be read, in characters.
 pub const SOURCE_PROBLEM_CHARS_MAX: usize = 500;
@@ -165,7 +170,7 @@ pub const TASK_CALENDARS_MAX: usize = 8;
 pub const CALENDAR_USERS_NAMED_MAX: usize = 5;
 /// Receivers that a task, a namespace or the cluster names.
 pub const RECEIVERS_MAX: usize = 4;
-/// Longest address of a webhook or of a calendar's source in bytes.
+/// Longest URL of a webhook or of a calendar's source in bytes.
 pub const NOTIFY_URL_BYTES_MAX: usize = 1024;
 /// Age at which a notification is given up.
 pub const NOTICE_AGE_MS_MAX: i64 = 24 * 60 * 60 * 1000;
@@ -189,7 +194,7 @@ pub const EXPIRED_TOKEN_RETENTION_MS: i64 = 30 * 86_400_000;
 pub const PROVIDERS_MAX: usize = 8;
 /// Rules of an identity provider. Each sign-on evaluates all of them.
 pub const SIGN_ON_RULES_MAX: usize = 200;
-/// Claims of such a rule.
+/// Claims in one rule of an identity provider.
 pub const RULE_CLAIMS_MAX: usize = 8;
 /// A sign-on keeps this many of a person's newest tokens, so that nobody can use up the tokens of the cluster.
 pub const PERSON_TOKENS_MAX: usize = 10;

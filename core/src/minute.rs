@@ -1,7 +1,7 @@
 //! Totals of each minute, for charts of the past.
 //!
-//! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata). With the first entry of a later minute, they become a record of their
-//! own. The leader proposes an entry in each minute, so a minute without a record had no leader.
+//! The totals of the current minute are in [`SchedulerMetadata`](crate::tables::SchedulerMetadata). With the first entry of a later minute,
+//! they become a record of their own. The leader proposes an entry in each minute, so a minute without a record had no leader.
 
 use crate::run::RunState;
 use crate::time::Timestamp;

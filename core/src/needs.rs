@@ -4,8 +4,8 @@
 //! ([`plan_release`]). `apply` stores them, and releases the run once the needed runs have finished.
 //!
 //! Needs are independent of the overlap queue: a deferred run is paired and released like any other, and keeps its place. A run is
-//! [`RunState::Pending(Needing)`] only once its needs are the next obstacle. Tasks name each other, so a task that is enqueued again under its
-//! name is needed again.
+//! [`Needing`] only once its needs are the next obstacle. Tasks name each other, so a task that is enqueued again under its name is needed
+//! again.
 
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
@@ -22,7 +22,7 @@ use crate::task::{
 };
 use crate::time::Timestamp;
 
-/// Runs of one task and instant that are read of each index. Only manual runs of that very millisecond are passed over.
+/// Maximum number of runs to read from each index for one occurrence. The search skips only manual runs of the same millisecond.
 const RUNS_PER_INSTANT_MAX: usize = 16;
 
 impl Run {

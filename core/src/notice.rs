@@ -1,7 +1,7 @@
 //! Notifications that wait to be sent.
 //!
-//! A command that causes a notification stores it in the same step, so it is not lost when the leader changes. The leader sends it, and deletes
-//! it when the receiver has accepted it. After a change of the leader it can be sent again, with the same id.
+//! A command that causes a notification stores it in the same step, so it is not lost when the leader changes. The leader sends it, and
+//! deletes it when the receiver has accepted it. After a change of the leader it can be sent again, with the same id.
 
 use crate::problem::{Problem, ProblemId};
 use crate::reason::RunReason;

@@ -1,4 +1,7 @@
 //! What follows from the origin of a run. `docs/reference/semantics.md` prints the table.
+//!
+//! Backfills, catch-up runs and manual runs differ from scheduled runs in a few ways. Handlers ask for such a property instead of matching
+//! on the origin, so a new origin is one new row.
 
 use crate::run::RunOrigin;
 

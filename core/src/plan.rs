@@ -1,4 +1,7 @@
 //! Decides what the leader proposes next, as pure functions of the state. `apply` validates every proposal again.
+//!
+//! Searching a schedule needs time zone data, which differs between hosts. So only the leader searches, and puts the results into its
+//! commands. This module decides which due occurrences run and which are missed; overlaps and groups are left to `apply`.
 
 mod demands;
 
@@ -314,9 +317,9 @@ fn fire_item_without_runs(
 
 /// Decides which due occurrences of a task run, which are missed, and where its cursor moves. Returns `None` if none is due.
 ///
-/// Occurrences younger than [`MISSED_THRESHOLD_MS`] run. Older ones follow the task's missed-run policy, which ignores occurrences closed by
-/// a calendar. If more are due than fit into one `Fire`, the new cursor is itself due: call again. One `Fire` does not cross the start or
-/// end of a closed time, so that each of its ranges has no gaps.
+/// Occurrences younger than [`MISSED_THRESHOLD_MS`] run. Older ones follow the task's missed-run policy, which ignores occurrences closed
+/// by a calendar. If more are due than fit into one `Fire`, the new cursor is itself due: call again. One `Fire` does not cross the start
+/// or end of a closed time, so that each of its ranges has no gaps.
 pub fn plan_fire(id: TaskId, status: &TaskStatus, due: &mut Occurrences<'_>, now: Timestamp) -> Option<FireItem> {
     let cursor = next_run_time_if_due(status, now)?;
     if status.kind != ScheduleKind::Periodic {
@@ -392,7 +395,7 @@ pub fn plan_single_occurrence(
 
 /// Returns why a due occurrence does not run, as far as this does not depend on other occurrences.
 fn reason_not_to_run(status: &TaskStatus, at: Timestamp, now: Timestamp) -> Option<NoRunReason> {
-    // A follower ends after the runs that it still has to follow.
+    // A downstream task first runs for the upstream runs in its list. Only then does its `fail_reason` end it.
     let has_runs_to_follow = status.kind == ScheduleKind::Chained && !status.to_follow.is_empty();
     if let Some(reason) = status.fail_reason.as_ref().filter(|_| !has_runs_to_follow) {
         return Some(reason.clone());

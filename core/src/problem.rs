@@ -1,7 +1,8 @@
 //! Problems: the one list of what needs attention. Front ends, metrics and [channels](crate::channel) all show it.
 //!
 //! `apply` opens and closes the problems that follow from the end of a run or a missed occurrence, in the same step. The leader looks for
-//! those that depend on time or on connections, and proposes them. A receiver hears of a problem when it opens, each day, and when it closes.
+//! those that depend on time or on connections, and proposes them. A receiver hears of a problem when it opens, each day, and when it
+//! closes.
 
 use crate::access::NamespaceRules;
 use crate::channel::Channel;
@@ -141,9 +142,9 @@ pub struct Problem {
     pub since: Timestamp,
     /// Time of the newest report.
     pub reported_at: Timestamp,
-    /// Receivers that have got it, and will get its end.
+    /// Receivers that were told of the problem, and will be told when it closes.
     pub receivers: Vec<NotifyTarget>,
-    /// When a receiver last got it.
+    /// When the problem was last sent to a receiver.
     pub announced_at: Timestamp,
 }
 
@@ -206,7 +207,8 @@ impl Problem {
         }
     }
 
-    /// Differences of times count in both directions, here and below: the clock may have been set back.
+    /// Whether the problem has had no report for long enough to close. The difference is absolute, because the clock may have been set
+    /// back.
     pub(crate) fn is_quiet(&self, now: Timestamp) -> bool {
         self.quiet_ms().is_some_and(|ms| now.millis_since(self.reported_at).abs() >= ms)
     }

@@ -1,4 +1,7 @@
 //! The queues of applications, and their counters. A *job* is a task of such a queue that runs once.
+//!
+//! A queue is only a name on tasks and workers, so nobody creates or deletes it. `apply` keeps counters for each queue, so that listing
+//! queues reads no jobs. This module also decides how to isolate a job that may be killing its workers.
 
 use crate::hash::identity_hash;
 use crate::ids::TaskId;
@@ -45,10 +48,11 @@ pub fn storable_result(result: Vec<u8>) -> Vec<u8> {
     }
 }
 
-/// How a *suspect* is kept from other runs. The jobs of a worker die together, so a run that keeps losing workers may be the cause or a victim.
+/// How a *suspect* is kept from other runs. The jobs of a worker die together, so a run that keeps losing workers may be the cause or a
+/// victim.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Isolation {
-    /// Its worker has no other suspect. Victims finish here, and no slot stays empty for it.
+    /// The run goes to a worker that has no other suspect. An innocent run can finish there, and no slot stays empty for it.
     Apart,
     /// Its worker takes no further run, and finishes its others first. This is the run's last attempt, so it fails only by its own fault.
     Alone,
@@ -60,7 +64,7 @@ impl Run {
         self.queue.as_deref().filter(|name| is_application_queue(name))
     }
 
-    /// Returns its isolation, if it is a suspect.
+    /// Returns how the run is kept from others, if it is suspected of killing its workers.
     pub fn isolation(&self) -> Option<Isolation> {
         if self.losses < SUSPECT_LOSSES_MIN || self.application_queue().is_none() {
             None
@@ -86,12 +90,12 @@ impl Run {
             || task.kind != ScheduleKind::OneShot && task.policy.overlap != OverlapPolicy::Allow
     }
 
-    /// Returns the id of the *line* in which it waits for a slot, which is the queue of its application.
+    /// Returns the id of the *line* in which the run waits for a slot: a hash of its application's queue.
     pub fn queue_line(&self) -> Option<u64> {
         Some(identity_hash(&Key::Queue(&self.namespace, self.application_queue()?).encode()))
     }
 
-    /// Returns the id of the line in which it waits for its group.
+    /// Returns the id of the line in which the run waits for its group: a hash of the group's key.
     pub fn group_line(&self) -> Option<u64> {
         Some(identity_hash(&Key::Group(&self.namespace, &self.policy.group.as_ref()?.name).encode()))
     }

@@ -8,9 +8,9 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// Entries of the log for one window.
+/// Number of slices of a window. The starts within one slice share an entry of the log.
 const SLICES_PER_WINDOW: i64 = 32;
-/// Entries of the log. Only a group whose tasks state many different windows reaches it.
+/// Maximum number of entries in the log. Only a group whose tasks state many different windows reaches it.
 const ENTRIES_MAX: usize = 256;
 /// Longest window: a monthly quota.
 const WINDOW_MS_MAX: i64 = 31 * 86_400_000;
@@ -55,7 +55,7 @@ pub struct StartLog {
 struct Starts {
     last: Timestamp,
     count: u64,
-    /// Window of their own rate, after which they are forgotten.
+    /// Window of the rate under which these starts were counted. They are forgotten after it.
     window_ms: i64,
 }
 

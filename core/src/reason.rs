@@ -1,8 +1,8 @@
 //! Reasons: why a run is in its state, and why an occurrence got no run.
 //!
 //! Replicas compare a hash of everything that `apply` writes. If `apply` composed sentences, then two releases with different wording would
-//! look like a damaged replica during a rolling upgrade. So the state holds these values, and [`crate::wording`] turns them into English when
-//! they are read. A string in a variant is a name, or a message that arrived in the log and is therefore the same on every replica.
+//! look like a damaged replica during a rolling upgrade. So the state holds these values, and [`crate::wording`] turns them into English
+//! when they are read. A string in a variant is a name, or a message that arrived in the log and is therefore the same on every replica.
 //!
 //! The order of the variants is part of the disk format. Their names in snake case are the `reason_code` of the API.
 #![expect(missing_docs, reason = "the comment of a variant describes its fields")]

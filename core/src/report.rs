@@ -44,8 +44,8 @@ pub struct Report {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[expect(missing_docs, reason = "the comment of a variant describes its fields")]
 pub enum Incident {
-    /// Something that only the leader can see, in the leader's words. They arrive in the log, so all replicas store the same, and a new kind
-    /// of alarm needs no new format.
+    /// Something that only the leader can see, in the leader's words. They arrive in the log, so all replicas store the same, and a new
+    /// kind of alarm needs no new format.
     Observed { message: String, advice: String },
     /// A queue stands still. The message is the leader's.
     Stalled(String),

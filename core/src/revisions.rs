@@ -1,4 +1,6 @@
 //! Earlier definitions of a task. Each is the [`Task`] record that a change has replaced, so a task that never changes has none.
+//!
+//! Revisions let people see who changed what. Runs never use them, and only the newest are kept.
 
 use crate::error::StorageFault;
 use crate::ids::TaskId;

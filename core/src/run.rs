@@ -1,4 +1,8 @@
 //! Runs: single occurrences of tasks, with their states, attempts and results.
+//!
+//! A run is one unit of work, and an *attempt* is one assignment of it to a worker. An attempt uses up a *try* unless it was snoozed,
+//! refused or interrupted. The record copies the policies that its index entries depend on, so that they follow from the record alone. The
+//! transitions between states are in [`crate::apply`].
 
 mod state;
 
@@ -30,9 +34,9 @@ pub enum RunOrigin {
     Backfill(Option<RequestKey>),
     /// The schedule, but late: the missed-run policy makes up for an occurrence that could not start in time.
     CatchUp,
-    /// A run of a task that this one follows.
+    /// The end of a run of an upstream task.
     After {
-        /// That run.
+        /// The upstream run.
         run: RunId,
         /// Its scheduled time.
         scheduled_at: Timestamp,
@@ -64,9 +68,9 @@ pub struct Attempt {
     pub assigned_at: Timestamp,
     /// How the attempt ended; absent while it runs.
     pub ended: Option<AttemptEnd>,
-    /// Whether it is at-most-once. Like the next three, later changes of the task do not affect it.
+    /// Whether the attempt is at-most-once. This field and the next three are copied from the task, so later changes do not affect them.
     pub at_most_once: bool,
-    /// Whether another worker can follow its action ([`crate::task::ExecutionLocation::Remote`]).
+    /// Whether another worker can reattach to the action ([`crate::task::ExecutionLocation::Remote`]).
     pub can_reattach: bool,
     /// How long the cluster waits for its worker when that is silent, in milliseconds.
     pub lease_ms: u64,
@@ -80,12 +84,12 @@ pub struct Attempt {
     pub is_prefetched: bool,
     /// Whether its worker has reported its end, even an unknown one.
     pub is_reported: bool,
-    /// What it has used; absent unless its worker has reported that.
+    /// Resources that the attempt has used; absent unless its worker has reported that.
     pub usage: Option<ResourceUsage>,
 }
 
 impl Attempt {
-    /// Whether the cluster has given it up without a word from its worker.
+    /// Whether the cluster has given the attempt up without a report from its worker.
     pub(crate) fn has_expired(&self) -> bool {
         self.ended == Some(AttemptEnd::WorkerLost) && !self.is_reported
     }
@@ -160,7 +164,7 @@ impl RunResult {
     }
 
     /// Truncates fields to their limits: the reason at the end, the output at the beginning. A success with too large a result becomes a
-    /// failure, because a follower cannot tell a part of a result from all of it.
+    /// failure, because a downstream task cannot tell a part of a result from all of it.
     #[must_use]
     pub fn truncate_to_limits(mut self) -> Self {
         let most = limits::RESULT_BYTES_MAX;
@@ -222,7 +226,7 @@ pub enum Verdict {
         /// Explanation for operators.
         reason: String,
     },
-    /// Outcome unknown, and no other worker can find it out by following the action.
+    /// Outcome unknown, and no other worker can find it out by reattaching to the action.
     Unknown {
         /// Explanation for operators.
         reason: String,
@@ -261,9 +265,9 @@ pub struct Run {
     pub policy: RunPolicy,
     /// Namespace of the task, to which the group belongs.
     pub namespace: String,
-    /// Parameters of a manual trigger or of the run that it follows, passed to the process as `SCHED_PARAM_*`.
+    /// Parameters of a manual trigger or of the upstream run, passed to the process as `SCHED_PARAM_*`.
     pub params: Vec<(String, String)>,
-    /// Results of the runs that it follows or needs, by task name.
+    /// Results of its upstream runs or needed runs, by task name.
     pub inputs: Vec<(String, Vec<u8>)>,
     /// Current state.
     pub state: RunState,
@@ -275,7 +279,8 @@ pub struct Run {
     pub tries: u32,
     /// Number of tries before the last retry by an operator, if there was one.
     pub tries_before: Option<u32>,
-    /// The at-most-once try whose action may have started under an earlier attempt. Further attempts of this try only follow it.
+    /// The at-most-once try whose action may have started under an earlier attempt. Further attempts of this try only reattach to that
+    /// action.
     pub reattach_try: Option<u32>,
     /// Number of workers lost during the run.
     pub losses: u32,
@@ -319,7 +324,8 @@ pub struct Run {
     pub children: Option<Children>,
     /// Occurrences of other tasks that it needs.
     pub needs: Vec<Need>,
-    /// Scheduled time before jitter, from the first pairing of its needs on. A later schedule could not tell it.
+    /// Scheduled time before jitter, from the first pairing of its needs on. It is stored because it cannot be computed after a change of
+    /// the schedule.
     pub time_before_jitter: Option<Timestamp>,
     /// Whether the run of a backfill was LOST before its delay, and must wait for its task's turn afterwards.
     pub has_lost_turn: bool,
@@ -412,7 +418,7 @@ impl Run {
         self.state.is_ready() && self.policy.rate.is_some()
     }
 
-    /// Whether the run leaves its group while no worker has its labels or its queue. One with a rate stays: the first worker would
+    /// Whether the run leaves its group while no worker has its labels or its queue. A run with a rate stays: the first worker would
     /// otherwise find the whole backlog ready.
     pub fn is_selective_in_group(&self) -> bool {
         let is_selective = self.queue.is_some() || !self.policy.placement.require.is_empty();
@@ -420,7 +426,7 @@ impl Run {
         is_selective && has_only_limit && self.child.is_none() && !self.is_parent()
     }
 
-    /// Returns the run that it follows.
+    /// Returns the upstream run.
     pub fn upstream_run(&self) -> Option<RunId> {
         match self.origin {
             RunOrigin::After { run, .. } => Some(run),
@@ -428,7 +434,7 @@ impl Run {
         }
     }
 
-    /// Returns the time for which it does its work, which its executor gets. All runs of a chain have that of the first one.
+    /// Returns the scheduled time that the executor is told. A downstream run inherits it from its upstream run.
     pub fn occurrence_time(&self) -> Timestamp {
         match self.origin {
             RunOrigin::After { scheduled_at, .. } => scheduled_at,
@@ -454,9 +460,9 @@ impl Run {
 
     /// Whether the run may wait at a worker that has no free slot.
     ///
-    /// The cluster does not learn when such an attempt starts, so the loss of its worker does not count against the run. Only first attempts
-    /// are prefetched, so a run that kills its workers still reaches the limit of losses. Others would block their group, be LOST without a
-    /// start, or start after their task has expired.
+    /// The cluster does not learn when such an attempt starts, so the loss of its worker does not count against the run. Only first
+    /// attempts are prefetched, so a run that kills its workers still reaches the limit of losses. A run with a group would block the
+    /// group, an at-most-once run could be LOST without a start, and a run with an expiry could start too late.
     pub fn may_be_prefetched(&self, task: &TaskStatus) -> bool {
         let is_at_most_once = task.policy.delivery == Some(DeliveryGuarantee::AtMostOnce);
         let is_plain = self.policy.group.is_none() && self.child.is_none();

@@ -1,4 +1,8 @@
 //! Worker sessions in the replicated state.
+//!
+//! A session owns the attempts of one worker. It belongs to the worker's journal, not to a connection, so it survives reconnects and
+//! changes of the leader. It remembers how far the journal has grown, and a random number from each opening, which exposes a restored or
+//! copied journal. Heartbeats are not replicated: only the leader sees them.
 
 use crate::access::{AllowList, Principal};
 use crate::ids::{AttemptToken, NodeId, RunId};
@@ -11,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub struct JournalPosition {
     /// Number of records ever written.
     pub length: u64,
-    /// Hash over all of them.
+    /// Hash over all records ever written.
     pub head: [u8; 16],
 }
 
@@ -57,16 +61,16 @@ pub struct Session {
 pub struct WorkerContactLoss {
     /// Leader time of the last contact, for people.
     pub since: Timestamp,
-    /// Its length as leaders have measured it, in milliseconds. A new leader continues from here.
+    /// Length of the silence as leaders have measured it, in milliseconds. A new leader continues from here.
     pub ms: u64,
-    /// Length at which the next lease of an attempt ends, in milliseconds.
+    /// Length of the silence at which the next lease of an attempt ends, in milliseconds.
     pub next_ms: u64,
     /// Run at which the next `SessionExpire` continues, if the last one has not seen all.
     pub resume: Option<RunId>,
 }
 
 impl Session {
-    /// Whether the cluster remembers the worker after this session. One without a journal on disk does not belong to a machine.
+    /// Whether the cluster remembers the worker after this session. A worker without a journal on disk does not belong to a machine.
     pub fn is_remembered(&self) -> bool {
         self.position.is_some() && !self.temporary
     }

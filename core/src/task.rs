@@ -1,4 +1,7 @@
 //! Tasks: their definition, and their run-time state.
+//!
+//! A task has two records. [`Task`] holds the definition, which can be large and rarely changes. [`TaskStatus`] changes with every run, and
+//! copies what firing and completing need. The action is opaque bytes here, so a new kind of action does not change the state machine.
 
 mod action;
 mod compile;
@@ -40,7 +43,7 @@ pub struct TaskSpec {
     pub labels: BTreeMap<String, String>,
     /// Owner, as free text.
     pub owner: String,
-    /// For people.
+    /// Description for people.
     pub description: String,
     /// When it runs.
     pub schedule: Schedule,
@@ -352,13 +355,13 @@ pub struct TaskStatus {
     pub occurrences: u64,
     /// Tasks that must end before this one is due.
     pub waits_for: Vec<TaskId>,
-    /// How they must end.
+    /// The outcome that the tasks in `waits_for` must have.
     pub waits_on: RequiredOutcome,
     /// Why it fails without a run when it is due: a task that it waited for ended in the wrong way.
     pub fail_reason: Option<NoRunReason>,
-    /// Numbers of the ended runs that it still has to follow, oldest first ([`crate::follow::FollowedRun`]).
+    /// Numbers of the entries for upstream runs after which the task has yet to run, oldest first ([`crate::follow::FollowedRun`]).
     pub to_follow: Range<u64>,
-    /// Whether it ends because it has lost the tasks that it followed, not because their schedules are over.
+    /// Whether the task ends because its upstream tasks were removed, and not because their schedules are over.
     pub is_orphan: bool,
     /// Tasks that wait for the end of this one, or of its runs.
     pub dependents: u32,
@@ -398,7 +401,7 @@ pub struct TaskStatus {
     pub is_named: bool,
     /// Whether the definition declares parameters. Only then does a new run read it, for their defaults.
     pub has_params: bool,
-    /// Of a unique task: the number of its newest dequeue in the spool. No call joins the task while that is there.
+    /// For a unique task, the spool number of its newest dequeue. While that is spooled, new submissions cannot join the task.
     pub spooled_dequeue: Option<u64>,
     /// Ledger lines ever written; the newest [`crate::limits::LEDGER_LINES_MAX`] are kept.
     pub ledger_lines: u64,
@@ -410,10 +413,10 @@ pub struct TaskStatus {
     pub yielding: Vec<u64>,
     /// Set while the regular runs are late because of a backfill: when the live one was released.
     pub held_up_at: Option<Timestamp>,
-    /// The newest start of a run that was caught up with.
+    /// Start time of the newest catch-up run.
     pub caught_up_at: Option<Timestamp>,
     /// See [`EncodedAction::queue`].
     pub queue: Option<String>,
-    /// Whether a run has ever needed this task. Other tasks are spared the reads of the index of needs.
+    /// Whether a run has ever needed this task. If not, the index of needs is never read for it.
     pub is_needed: bool,
 }

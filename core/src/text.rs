@@ -1,15 +1,18 @@
-//! Validation of texts, and how error messages quote them.
+//! Validation of strings, and how error messages quote them.
+//!
+//! Names, URLs and output come from users and end up in terminals, mails and chats. All crates share these helpers, so that they accept and
+//! display the same.
 
 use crate::limits;
 use std::borrow::Cow;
 use std::error::Error;
 
-/// Whether a text can be a name: not too long, and without control characters or spaces at its ends.
+/// Whether a string can be a name: not too long, and without control characters or spaces at its ends.
 pub fn is_valid_name(text: &str) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && !text.chars().any(char::is_control) && text.trim() == text
 }
 
-/// Whether a text is a plain mail address, `local@domain`, which every relay accepts. Display names, quotes and comments are rejected, so
+/// Whether a string is a plain mail address, `local@domain`, which every relay accepts. Display names, quotes and comments are rejected, so
 /// that what is checked is what is sent.
 pub fn is_mail_address(text: &str) -> bool {
     let atom = |atom: &str| {
@@ -27,7 +30,7 @@ pub fn is_mail_address(text: &str) -> bool {
         })
 }
 
-/// Whether a text is an absolute http or https address.
+/// Whether a string is an absolute http or https URL.
 pub fn is_http_url(text: &str) -> bool {
     let rest = text.strip_prefix("http://").or_else(|| text.strip_prefix("https://"));
     let has_host = rest.is_some_and(|rest| !rest.is_empty() && !rest.starts_with(['/', '?', '#']));
@@ -44,7 +47,7 @@ pub fn is_safe_to_display(c: char) -> bool {
 /// Stands for a password.
 pub const MASK: &str = "***";
 
-/// Masks the passwords of the web addresses in a text: `https://ann:***@example.org`.
+/// Masks the passwords of the URLs in a string: `https://ann:***@example.org`.
 pub fn mask_passwords(text: &str) -> String {
     let mut shown = String::with_capacity(text.len());
     let mut rest = text;
@@ -79,12 +82,12 @@ pub fn decode_text_with_bom(bytes: &[u8]) -> Cow<'_, [u8]> {
     }
 }
 
-/// Returns the beginning of a text, short enough for an error message.
+/// Returns the beginning of a string, short enough for an error message.
 pub fn truncate_for_message(text: &str) -> String {
     shortened_to(text, 80)
 }
 
-/// Returns at most this many characters of a text, and `…` if it has more.
+/// Returns at most this many characters of a string, and `…` if it has more.
 pub fn shortened_to(text: &str, chars_max: usize) -> String {
     match text.char_indices().nth(chars_max) {
         Some((cut, _)) => format!("{}…", &text[..cut]),
@@ -151,7 +154,7 @@ pub fn strip_escape_sequences(line: &str) -> String {
     String::from_utf8_lossy(&plain).into_owned()
 }
 
-/// Returns the escape sequence at the beginning of a text without its first character, and its whole length.
+/// Returns the escape sequence at the beginning of a string without its first character, and its whole length.
 pub fn parse_escape_sequence(text: &[u8]) -> Option<(&[u8], usize)> {
     let after = text.strip_prefix(b"\x1b")?;
     let end = match after.first()? {

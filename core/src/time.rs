@@ -1,4 +1,7 @@
 //! Instants in milliseconds.
+//!
+//! An instant is a plain number in UTC, so it sorts in keys and means the same on every replica. Arithmetic saturates instead of
+//! overflowing. Time zones belong to [`crate::schedule`].
 
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -63,7 +66,7 @@ impl std::str::FromStr for Timestamp {
     }
 }
 
-/// Writes the instants within a text in another form. The cluster writes them as RFC 3339 in UTC, with or without milliseconds.
+/// Writes the instants within a string in another form. The cluster writes them as RFC 3339 in UTC, with or without milliseconds.
 pub fn rewrite_instants(text: &str, write: impl Fn(Timestamp) -> String) -> String {
     const INSTANT_LENGTHS: [usize; 2] = ["2026-12-18T02:00:00.000Z".len(), "2026-12-18T02:00:00Z".len()];
     let mut rewritten = String::with_capacity(text.len());

@@ -10,8 +10,8 @@ use crate::task::{Policy, ScheduleKind, TaskSpec};
 use crate::text::{is_http_url, truncate_for_message};
 use crate::time::Timestamp;
 
-/// Checks a task as a client asks for it, and settles its policies. The schedule's own grammar is checked when it is compiled, and the action
-/// when it is encoded.
+/// Checks a task as a client asks for it, and settles its policies. The schedule's own grammar is checked when it is compiled, and the
+/// action when it is encoded.
 ///
 /// # Errors
 /// Names the field, what is wrong with it, and what would be accepted.
@@ -61,7 +61,7 @@ pub fn validate_task_spec(spec: &TaskSpec, defaults: &Policy) -> Result<Policy, 
     spec.resolve_policy(defaults)
 }
 
-/// Returns the digits of a text that parsers of ids take for a number. They accept a plus sign.
+/// Returns the digits of a string that parsers of ids take for a number. They accept a plus sign.
 fn id_digits(text: &str) -> Option<&str> {
     let digits = text.strip_prefix('+').unwrap_or(text);
     (!digits.is_empty() && digits.bytes().all(|b| b.is_ascii_digit())).then_some(digits)
@@ -209,7 +209,7 @@ pub fn validate_name(field: &str, text: &str) -> Result<(), Rejection> {
     Ok(())
 }
 
-/// Checks a text for people: a description, a note, a message.
+/// Checks a string for people: a description, a note, a message.
 ///
 /// # Errors
 /// Too long.

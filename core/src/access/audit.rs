@@ -1,7 +1,7 @@
 //! The audit log: who changed what, from where.
 //!
-//! `apply` writes the lines together with the changes, so no change is without its line. Changes of one caller in one log entry share a line.
-//! A line contains no secrets and no payloads.
+//! `apply` writes the lines together with the changes, so no change is without its line. Changes of one caller in one log entry share a
+//! line. A line contains no secrets and no payloads.
 //!
 //! Each line contains the hash of the previous one. So an exported log shows whether lines were changed or removed.
 
@@ -65,8 +65,8 @@ pub struct AuditLine {
 }
 
 impl AuditLine {
-    /// Returns the line's hash: the SHA-256 of the previous hash, followed by the other fields as text, in their order, one per line. Times are
-    /// in milliseconds. So others can check a log, too.
+    /// Returns the line's hash: the SHA-256 of the previous hash, followed by the other fields as text, in their order, one per line. Times
+    /// are in milliseconds. So others can check a log, too.
     pub fn hash(&self) -> [u8; 32] {
         let mut text = String::with_capacity(128);
         let _ = write!(text, "{}\n{}\n", self.at.as_millis(), self.index);

@@ -65,7 +65,8 @@ pub struct NamespaceRules {
     pub mail_domains: AllowList,
     /// Maximum number of tasks that have a name or have not ended. Dequeued ones do not count.
     pub tasks_max: Option<u64>,
-    /// Images that containers and Jobs may have: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup` with any tag, or all below `ghcr.io/acme/`.
+    /// Images that containers and Jobs may have: `ghcr.io/acme/backup:1.4`, `ghcr.io/acme/backup` with any tag, or all below
+    /// `ghcr.io/acme/`.
     pub images: AllowList,
     /// Maximum number of runs that have a slot. The leader assigns no further ones.
     pub running_max: Option<u64>,
@@ -198,8 +199,8 @@ impl NamespaceRules {
         Err(denied_error(format_refusal("mails to", domain, &self.mail_domains)))
     }
 
-    /// Returns the addresses that http tasks and webhooks may reach. Commands can connect to private addresses anyway, so these are allowed by
-    /// default where commands are.
+    /// Returns the addresses that http tasks and webhooks may reach. Commands can connect to private addresses anyway, so these are allowed
+    /// by default where commands are.
     pub fn egress_rule(&self) -> EgressRule {
         let default = || {
             if self.actions.allows("command") { EgressRule::PRIVATE } else { EgressRule::PUBLIC }

@@ -69,7 +69,7 @@ impl Provider {
     /// # Errors
     /// Names the field, and what would be accepted.
     pub fn check(&self, name: &str) -> Result<(), Rejection> {
-        // It is part of an address.
+        // The name becomes part of a URL.
         if !(1..=32).contains(&name.len()) || !name.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_".contains(&b)) {
             return Err(Rejection::invalid("name", "expected 1 to 32 letters, digits, - or _, for example company"));
         }

@@ -115,7 +115,8 @@ pub struct Rights {
     pub queues: AllowList,
     /// Labels, for a worker: `gpu` allows the label with every value, `zone=eu` only with this one.
     pub labels: AllowList,
-    /// Further grants of a person to whom several rules apply. None of them is for all namespaces: such a grant is the first one, above.
+    /// Further grants of a person to whom several rules apply. None of them is for all namespaces: such a grant is stored in the fields
+    /// above.
     pub more: Vec<Grant>,
 }
 
@@ -202,7 +203,7 @@ impl Rights {
             let problem = format!("only the role runner can be limited to tasks, and this is the role {role}");
             return Err(Rejection::invalid("tasks", problem));
         }
-        // So access to all namespaces always means access to all tasks.
+        // This rule ensures that access to all namespaces always means access to all tasks.
         if !self.tasks.is_any() && self.namespaces.is_any() {
             return Err(Rejection::invalid("tasks", "are names within namespaces; give these, too"));
         }

@@ -15,7 +15,7 @@ pub struct NewToken {
     pub hash: [u8; 32],
     /// Rights.
     pub rights: Rights,
-    /// For a token that only serves to get something else.
+    /// Set for a one-time token, which can only be exchanged for another token or for membership.
     pub exchange: Option<TokenExchangeTerms>,
     /// Lifetime in milliseconds by the time of the state; without it, the token never expires.
     pub lifetime_ms: Option<u64>,
@@ -41,7 +41,7 @@ pub struct AccessToken {
     pub hash: [u8; 32],
     /// Rights.
     pub rights: Rights,
-    /// For a token that only serves to get something else.
+    /// Set for a one-time token, which can only be exchanged for another token or for membership.
     pub exchange: Option<TokenExchangeTerms>,
     /// Expiry, by the time of the state.
     pub expires_at: Option<Timestamp>,

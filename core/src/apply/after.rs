@@ -1,8 +1,9 @@
-//! Tasks that wait for other tasks. Each is listed under its parents, and becomes due when they have ended, or when one of them ends in the
-//! wrong way. A task that runs after each run of its parents stays listed.
+//! Tasks that wait for other tasks. A *downstream* task is listed under each of its *upstream* tasks. With the schedule `after`, it becomes
+//! due when they have all ended, or when one ends with the wrong outcome. With `after_each`, it stays listed, and runs after each of their
+//! runs.
 //!
-//! Such a task is fired like any other, so that pauses, shutdown and ledger apply to it, and a chain of failures is processed in bounded
-//! steps.
+//! A downstream task is fired like any other, so that pauses, shutdown and ledger apply to it, and a chain of failures is processed in
+//! bounded steps.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::error::{Rejection, StorageFault};
@@ -17,7 +18,7 @@ use crate::tables::{Key, keys};
 use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
 
 impl ApplyContext<'_> {
-    /// Finds the parents of a new task. The caller writes `status`.
+    /// Finds the upstream tasks of a new task. The caller writes `status`.
     pub(super) fn find_upstreams(
         &self,
         status: &mut TaskStatus,
@@ -70,7 +71,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Lists a task under its parents. The caller writes `status`.
+    /// Lists a task under its upstream tasks. The caller writes `status`.
     pub(super) fn wait_for_upstreams(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         for upstream in std::mem::take(&mut status.waits_for) {
             let Some(old) = self.find_status(upstream)? else {
@@ -80,7 +81,7 @@ impl ApplyContext<'_> {
             if let Some(problem) = upstream_fail_reason(upstream, &old, status.waits_on) {
                 status.fail_reason = Some(problem);
             } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
-                // It was changed while this one was in the spool.
+                // The upstream task was changed while this task was in the spool.
                 status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(upstream));
             } else if old.dependents >= limits::DEPENDENTS_MAX {
                 // Tasks in the spool were not counted when this one was submitted.
@@ -134,7 +135,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Removes a task from the lists of its parents. The caller writes `status`.
+    /// Removes a task from the lists of its upstream tasks. The caller writes `status`.
     pub(super) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
         for upstream in std::mem::take(&mut status.waits_for) {
             self.delete(&Key::Dependent(upstream, id));
@@ -147,7 +148,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns the tasks that are listed under a parent.
+    /// Returns the tasks that are listed under an upstream task.
     fn dependents(&self, upstream: TaskId) -> Result<Vec<TaskId>, StorageFault> {
         keys::Dependent::with(upstream).ids(&self.staged, limits::DEPENDENTS_MAX as usize)
     }
@@ -161,7 +162,7 @@ impl ApplyContext<'_> {
         ids.into_iter().map(|id| Ok(self.name_or_id(id)?)).collect()
     }
 
-    /// Returns a task that follows each run of a task.
+    /// Returns a task that runs after each run of `upstream`, if there is any.
     pub(super) fn find_chained_downstream(&self, upstream: TaskId) -> Result<Option<TaskId>, StorageFault> {
         for id in self.dependents(upstream)? {
             if self.dependent_status(id)?.kind == ScheduleKind::Chained {
@@ -181,7 +182,7 @@ impl ApplyContext<'_> {
         let input = self.input_from_ended_task(upstream, ended)?;
         let is_dequeued = ended.state == TaskState::Terminated;
         let name = &self.name_or_id(upstream)?;
-        // A follower is meant to end with the schedule of its parent. Any other end is a surprise for its owner.
+        // A downstream task is meant to end with the schedule of its upstream task. Any other end is a surprise for its owner.
         let is_lost = is_dequeued || ended.is_orphan;
         let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
         for downstream in self.dependents(upstream)? {
@@ -199,14 +200,14 @@ impl ApplyContext<'_> {
                 self.record_not_followed(downstream, &mut new, MissedRange::single(self.now(), reason.clone()))?;
             }
             if new.waits_for.is_empty() {
-                // Runs that it still has to follow come first; it ends after the last of them.
+                // The downstream task first works off its list of upstream runs, and then ends.
                 new.fail_reason = Some(reason.clone());
                 new.is_orphan = is_lost;
                 if new.next == NextRun::Never {
                     new.next = NextRun::At(self.now());
                 }
             } else if is_dequeued {
-                // Its definition must not seem to name a later task with the same name.
+                // Remove the name from the downstream definition, where it would seem to refer to any later task with that name.
                 let references = [TaskRef::Id(upstream), TaskRef::parse(name, &ended.namespace)];
                 self.edit_upstreams(downstream, |upstreams| upstreams.retain(|other| !references.contains(other)))?;
                 new.generation += 1;
@@ -216,7 +217,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Removes a parent from those that a task waits for before its only run. The caller writes `status`.
+    /// Removes an upstream task from those that a task waits for before its only run. The caller writes `status`.
     fn end_wait_for_upstream(
         &mut self,
         id: TaskId,
@@ -234,12 +235,13 @@ impl ApplyContext<'_> {
         self.make_due_if_done_waiting(id, status)
     }
 
-    /// Updates the tasks that wait for a task of this kind, after one of its runs has ended. Returns the number of tasks that keep waiting.
+    /// Updates the tasks that wait for the task of an ended run; `kind` is that task's kind of schedule. Returns the number of tasks that
+    /// keep waiting.
     pub(super) fn update_dependents_after_run(&mut self, kind: ScheduleKind, run: &Run) -> Result<u32, StorageFault> {
         let (upstream, is_success) = (run.id.task, run.state == RunState::Finished);
         let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
         let input = self.input_from(upstream, Some(run))?;
-        // A recurring task does not end, so its next run counts. A backfill repeats an earlier one.
+        // A recurring upstream task never ends, so its next run ends the wait. A backfill does not, because it repeats the past.
         let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
         let mut left = 0;
         for downstream in self.dependents(upstream)? {
@@ -285,7 +287,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Writes the present names of its parents into the definition of a task that leaves the spool, where no parent has listed it.
+    /// Updates the upstream names in the definition of a task that leaves the spool. Renames do not reach a task while it is spooled.
     pub(super) fn refresh_upstream_names(&mut self, id: TaskId, upstreams: &[TaskId]) -> Result<(), StorageFault> {
         let mut present = Vec::new();
         for upstream in upstreams {
@@ -296,7 +298,7 @@ impl ApplyContext<'_> {
             return Ok(());
         }
         self.edit_upstreams(id, |written| {
-            // Otherwise a parent is gone or named twice, and the positions differ.
+            // The lists match by position, unless an upstream task was deleted or is named twice.
             if written.len() == present.len() {
                 let named = written.iter_mut().zip(present).filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
                 named.for_each(|(old, new)| *old = new);
@@ -321,7 +323,7 @@ fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
     spec.name.clone().map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
 }
 
-/// Returns why waiting for a task is useless, if it has ended.
+/// Returns why a downstream task can never run, if its upstream task has ended with the wrong outcome.
 fn upstream_fail_reason(upstream: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<NoRunReason> {
     if status.has_final_outcome() { outcome_fail_reason(upstream, status.state, on) } else { None }
 }

@@ -47,7 +47,7 @@ pub(super) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result
     Ok(Reply::Assigned(tokens))
 }
 
-/// Assigns the run of the task that the command before has created. A repeated or rejected `Submit` creates none.
+/// Assigns the run of the task that the previous command of this entry has created. A repeated or rejected `Submit` creates none.
 pub(super) fn assign_run_of_submitted_task(
     ctx: &mut ApplyContext<'_>,
     session: SessionId,
@@ -115,7 +115,7 @@ fn assign_one(
         RunState::Running { token, session: holder }
     };
     new.reason = RunReason::None;
-    // The start of a parent stands for those of its children.
+    // Children are not counted, because the start of their parent was counted already.
     let is_first_start = old.attempts_count == 0 && old.child.is_none();
     begin_attempt(&mut new, token, session, &status.policy, lease_ms, item.prefetch, ctx.now());
     ctx.update_run(&old, &new)?;

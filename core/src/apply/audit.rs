@@ -64,7 +64,7 @@ impl PendingAuditLines {
     }
 }
 
-/// Notes an accepted command. Of the leader's own, only changes of access records count.
+/// Adds an accepted command to the audit log. The leader's own commands are left out, unless they change access records.
 pub(super) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin, reply: &Reply) {
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;

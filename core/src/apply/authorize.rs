@@ -21,7 +21,7 @@ pub(super) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
     ctx.by.clone_from(&access.name);
     ctx.trace = item.trace;
     if item.command.call() == Call::Connect {
-        // The end of a run can create others, which are not the worker's.
+        // A worker's report can create further runs. The worker must not be recorded as their creator.
         ctx.by.clear();
     }
     ctx.caller = access.clone();
@@ -68,7 +68,7 @@ pub(super) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) ->
 }
 
 /// Answers a command for a task to which the caller has no access as if the task did not exist. The context cannot do this: the end of a
-/// run also changes the tasks that follow it.
+/// run also changes its downstream tasks, which the caller need not have access to.
 fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), HandlerError> {
     let (id, missing) = match (command, command.task()) {
         (Command::Retry { run } | Command::Cancel { run } | Command::Resolve { run, .. }, _) => {
@@ -83,7 +83,7 @@ fn hide_other_tasks(ctx: &ApplyContext<'_>, command: &Command) -> Result<(), Han
     }
 }
 
-/// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler refuses what is missing or hidden.
+/// Whether a command changes or starts a stored task of [`NODE_QUEUE`], or one of its runs. The handler rejects what is missing or hidden.
 fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<bool, HandlerError> {
     let of_task = |id| ctx.status(id).map(|status| status.queue.as_deref() == Some(NODE_QUEUE));
     let found = match command {

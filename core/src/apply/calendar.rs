@@ -22,10 +22,10 @@ pub(super) fn set(
     }
     let calendar = Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
     ctx.put(&Key::Calendar(namespace, name), &calendar);
-    // Closed occurrences are not needed.
+    // A run never needs an occurrence that a calendar closes, so waiting runs may now need other occurrences.
     ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
     if spec.source.is_some() {
-        // The leader has read it just before.
+        // The leader has read the source just before it proposed this command.
         let status = SourceStatus::after_success(ctx.now());
         ctx.put(&Key::SourceStatus(namespace, name), &status);
     } else if old.is_some_and(|old| old.spec.source.is_some()) {

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 /// Children of a parent that are deleted one by one. More are deleted as a range, which is one change but slows later reads.
 const CHILDREN_DELETED_SINGLY_MAX: u32 = 64;
 
-/// Creates the children of a ready parent. One that is retried keeps its workers, and revives the children that have not finished.
+/// Creates the children of a ready parent. A retried parent keeps its workers, and revives the children that have not finished.
 pub(super) fn expand(
     ctx: &mut ApplyContext<'_>,
     id: RunId,
@@ -65,7 +65,7 @@ pub(super) fn end_of_grace(status: &TaskStatus, now: Timestamp) -> Timestamp {
 fn new_child(status: &TaskStatus, parent: &Run, number: u64, worker: &str) -> Run {
     let id = RunId::new(parent.id.task, number);
     let mut run = Run::new(id, status, parent.origin.clone(), parent.scheduled_at);
-    // The parent has the place in the task's group, the deadline, the parameters and the inputs.
+    // The group capacity, deadline, parameters and inputs stay with the parent, so the child gets none of them.
     run.policy.group =
         status.policy.parallel.map(|limit| ConcurrencyGroup { name: parallel_group_name(id.task), limit });
     run.policy.rate = None;
@@ -134,7 +134,7 @@ impl ApplyContext<'_> {
         let is_occurrence = is_occurrence && status.policy.overlap != OverlapPolicy::QueueAll;
         let (overlap, mut obstacle) = (status.policy.overlap, None);
         for id in self.children_on_same_worker(&run)? {
-            // The end of another one may have ended its parent.
+            // Ending an earlier child in this loop may have ended or deleted this child, too.
             let Some(other) = self
                 .find_run(id)?
                 .filter(|other| is_occurrence && !other.state.is_terminal() && !other.origin.yields())
@@ -188,7 +188,7 @@ impl ApplyContext<'_> {
             Some(absence) => {
                 self.end_child(status, Some(old), new, RunState::Failed, RunReason::WorkerAbsent(absence))?
             }
-            // The worker has more children than its return has updated.
+            // The worker is back. Its return updates only a limited number of children, and did not reach this one.
             None => self.advance_due_run(status, old)?,
         }
         self.settle_parent_of(status, old)
@@ -269,7 +269,7 @@ impl ApplyContext<'_> {
         self.release_deferred_child(status, &new)
     }
 
-    /// Releases the next child that waits for one that has ended or is LOST.
+    /// Releases the next deferred child of the same task and worker, after a child has ended or is LOST.
     pub(super) fn release_deferred_child(&mut self, status: &TaskStatus, ended: &Run) -> Result<(), StorageFault> {
         let mut deferred = Vec::new();
         for id in self.children_on_same_worker(ended)? {
@@ -336,7 +336,7 @@ impl ApplyContext<'_> {
             let state = stop.map_or(children.outcome(), StopReason::end_state);
             return self.end_run(status, &old, new, state, RunReason::ChildrenEnded(children, stop));
         }
-        // A job that takes its machine down must not go on to the next one.
+        // A job that takes its machine down must not go on to the next machine, so LOST children count as failures.
         let failures = children.failed + children.lost;
         if children.is_stopped || children.stop_after.is_none_or(|limit| failures < limit) {
             return Ok(());

@@ -19,7 +19,7 @@ pub(super) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, 
     }
     ctx.meta.now = to;
     ctx.meta.burst = None;
-    // Records of future minutes would count as the past.
+    // Delete the totals of minutes that now lie in the future. They would later be mistaken for real history.
     let begins = start_of_minute(to);
     let (first, end) = Key::minutes_range(begins, Timestamp::MAX);
     ctx.staged.delete_range(Table::Meta, first, end);

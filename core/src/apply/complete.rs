@@ -28,7 +28,7 @@ pub(super) fn complete(
     report: &AttemptReport,
     result: &RunResult,
 ) -> Result<Reply, HandlerError> {
-    // Many tasks may follow the run.
+    // The end of a run can change many downstream tasks, so the entry needs capacity for that.
     ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
     let session = update_reporting_session(ctx, report.session, report.position)?;
@@ -39,7 +39,7 @@ pub(super) fn complete(
     };
     check_assigned_to(&old, token, &session)?;
     let current = is_current_attempt(&old, token);
-    // Only a LOST run can learn more from a second report.
+    // Ignore a repeated report, unless it tells the outcome of a LOST run.
     if find_attempt(&old, token).is_some_and(|attempt| attempt.is_reported) && (!current || is_unknown(result)) {
         return Ok(Reply::Completed { current });
     }
@@ -70,7 +70,7 @@ fn record_result(run: &mut Run, token: AttemptToken, result: &RunResult) {
     run.exit_code = result.exit_code;
     let tail = &result.output_tail;
     run.output_tail = tail[tail.len().saturating_sub(limits::OUTPUT_TAIL_BYTES_MAX)..].to_vec();
-    // An attempt without a result leaves the earlier one to the next attempt.
+    // If a failed attempt reports no result, keep the earlier result for the next attempt.
     if result.verdict == Verdict::Success || !result.result.is_empty() {
         run.result = result.result[..result.result.len().min(limits::RESULT_BYTES_MAX)].to_vec();
     }
@@ -88,7 +88,7 @@ fn find_attempt(run: &Run, token: AttemptToken) -> Option<&Attempt> {
     run.attempts.iter().rev().find(|attempt| attempt.token == token)
 }
 
-/// Whether another worker can follow the action of an attempt.
+/// Whether another worker can reattach to the action of an attempt.
 fn can_other_worker_reattach(run: &Run, token: AttemptToken) -> bool {
     find_attempt(run, token).is_some_and(|attempt| attempt.can_reattach)
 }
@@ -117,7 +117,7 @@ fn record_stale_report(
     session: &Session,
     result: &RunResult,
 ) -> Result<(), StorageFault> {
-    // Two workers that follow the same action are no overlap.
+    // If another worker has reattached, both report the same action, so nothing has run twice.
     if is_result_recorded(old, token) || can_other_worker_reattach(old, token) {
         return Ok(());
     }
@@ -155,7 +155,7 @@ pub(super) fn requeue_unstarted_run(
     reason: &str,
     reconcile: bool,
 ) -> Result<Reply, HandlerError> {
-    // A run that was cancelled ends here, and many tasks may follow it.
+    // A run that was cancelled ends here, which can change many downstream tasks.
     ctx.require_entry_capacity()?;
     let (id, token) = (report.run, report.token);
     let session = update_reporting_session(ctx, report.session, report.position)?;
@@ -216,7 +216,8 @@ fn with_ending_attempt(
     ctx.change_status(old.id.task, |ctx, status| decide(EndingAttempt { ctx, status, old, new: old.clone(), token }))
 }
 
-/// The current attempt of a run, while its end is applied. Each method that consumes it decides what becomes of the run, and writes the run.
+/// The current attempt of a run, while its end is applied. Each method that consumes it decides what becomes of the run, and writes the
+/// run.
 struct EndingAttempt<'a, 'c> {
     ctx: &'a mut ApplyContext<'c>,
     status: &'a mut TaskStatus,
@@ -387,7 +388,7 @@ impl EndingAttempt<'_, '_> {
         }
         let Self { ctx, status, old, mut new, .. } = self;
         let mut delay = i64::try_from(delay_ms).unwrap_or(i64::MAX);
-        // An action that goes on needs a worker that can follow it.
+        // An action that goes on needs a worker that can reattach to it, so the run keeps its queue and placement.
         let goes_on = delay == 0 && new.attempts.last().is_some_and(|last| last.can_reattach);
         if new.child.is_none() && !goes_on {
             new.adopt_policy(status);
@@ -406,7 +407,7 @@ impl EndingAttempt<'_, '_> {
         new.has_lost_turn = was_lost && delay > 0 && new.child.is_none() && new.origin.yields();
         new.state = match (delay, old.state) {
             (0, RunState::Lost { .. }) if new.child.is_some() => ctx.state_for_new_child(status, &new)?,
-            // Its worker may be gone.
+            // A child is bound to one worker, which may be gone by now.
             (0, _) if new.child.is_some() => ctx.state_for_due_run(status, &new)?,
             (0, _) if is_deferred => RunState::Pending(Deferred),
             // The run still uses the group capacity it got when it became ready.
@@ -422,7 +423,7 @@ impl EndingAttempt<'_, '_> {
             restore_lost_run(status, &new);
             ctx.update_task_state(status, None);
         }
-        // Regular runs pass a delayed run of a backfill.
+        // If this run belongs to a backfill and is delayed now, a deferred regular run may overtake it.
         ctx.release_next_deferred_run(status, task)
     }
 
@@ -433,7 +434,7 @@ impl EndingAttempt<'_, '_> {
         new.state = RunState::Lost { token };
         new.reason = RunReason::Lost(cause);
         if let Some(child) = &mut new.child {
-            // Its parent cannot wait for ever.
+            // A LOST child fails after the grace period, so that its parent can end.
             child.lost_until = Some(end_of_grace(status, ctx.now()));
             ctx.update_run(old, &new)?;
             ctx.release_deferred_child(status, &new)?;

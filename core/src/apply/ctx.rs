@@ -55,7 +55,7 @@ pub(super) struct ApplyContext<'a> {
     pub(super) by: String,
     /// Trace to which these tasks and runs belong.
     pub(super) trace: Option<TraceContext>,
-    /// Access of the callers of this entry, as far as it was read.
+    /// Cache of what the callers of this entry may do.
     pub(super) callers: BTreeMap<Principal, Rc<Access>>,
     /// Task that the command before the current one has created.
     pub(super) submitted: Option<TaskId>,
@@ -155,13 +155,13 @@ impl<'a> ApplyContext<'a> {
         self.effects.clear();
     }
 
-    /// Whether the current command has changed so much that it leaves its other items to a later entry. It has done at least one by then,
-    /// so each entry makes progress.
+    /// Whether the current command has changed so much that it leaves its other items to a later entry. It has handled at least one item by
+    /// then, so each entry makes progress.
     pub(super) fn is_command_change_limit_reached(&self) -> bool {
         self.staged.change_count() - self.changes_before >= limits::CHANGES_PER_COMMAND_MAX
     }
 
-    /// Refuses the current command for now if those before it in the entry have changed very many records.
+    /// Rejects the current command for now if those before it in the entry have changed very many records.
     pub(super) fn require_entry_capacity(&self) -> Result<(), Rejection> {
         if self.staged.change_count() < limits::ENTRY_CHANGES_MAX {
             return Ok(());
@@ -291,7 +291,7 @@ impl<'a> ApplyContext<'a> {
                 self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(1);
                 status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, 1);
             }
-            // `record_closed` counts closed occurrences, because only it knows how many are new.
+            // `record_calendar_skipped_occurrences` counts closed occurrences, because only it knows how many are new.
             LedgerLineContent::DrainFailed { .. }
             | LedgerLineContent::Closed { .. }
             | LedgerLineContent::StaleReport { .. }
@@ -314,17 +314,17 @@ fn task_not_found(id: TaskId) -> HandlerError {
     Rejection::not_found(format!("task {id}")).into()
 }
 
-/// Returns the refusal of a command that the state of a task does not allow.
+/// Returns the rejection of a command that the state of a task does not allow.
 pub(super) fn wrong_task_state(id: TaskId, status: &TaskStatus, expected: &str) -> Rejection {
     Rejection::wrong_state(format!("task {id}"), status.state.as_str(), expected)
 }
 
-/// Returns the refusal of a command that the state of a run does not allow.
+/// Returns the rejection of a command that the state of a run does not allow.
 pub(super) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
     Rejection::wrong_state(format!("run {}", run.id), run.state.as_str(), expected)
 }
 
-/// Refuses a command that was derived from another generation of a task.
+/// Rejects a command that was derived from another generation of a task.
 pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
     match status.generation {
         actual if actual == expected => Ok(()),

@@ -1,4 +1,5 @@
-//! `Due`: makes runs ready after a delay or a rate, stops runs that have not finished in time, and ends children that have waited for their worker.
+//! `Due`: makes runs ready after a delay or a rate, stops runs that have not finished in time, and ends children that have waited for their
+//! worker.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -9,7 +10,7 @@ use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
 use crate::run::{Run, RunState};
 use crate::time::Timestamp;
 
-/// Returns when `Due` concerns a run that has not ended.
+/// Returns the next time at which `Due` must process an unfinished run: the end of its wait, or its deadline.
 pub(super) fn due_at(run: &Run) -> Option<Timestamp> {
     let of_state = match run.state {
         RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),

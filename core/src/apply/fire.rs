@@ -82,7 +82,7 @@ fn fire_task(
     let mut status = old.clone();
     status.next = item.next;
     let mut followed = ctx.take_run_to_follow(id, &mut status)?;
-    // The plan does not know which run is followed.
+    // The leader's plan does not know that the upstream run is a backfill, which is never too late. So overrule a planned miss.
     let in_time = followed.as_ref().filter(|run| run.is_backfill()).map(|_| FireItem {
         runs: vec![item.cursor],
         missed: None,
@@ -153,7 +153,7 @@ fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) ->
     // Runs start in their order, so only the newest ones need to be read.
     for number in status.regular_runs(&status.live).rev() {
         let run = ctx.find_run(RunId::new(id, number))?;
-        // An attempt that went to a dead worker is no try.
+        // An attempt that went to a dead worker does not count as a try.
         let Some(run) = run.filter(|run| run.state.is_ready() && run.tries == 0) else {
             break;
         };

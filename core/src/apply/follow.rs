@@ -1,4 +1,5 @@
-//! The list of ended runs that a task still has to follow ([`crate::follow`]). Methods that take `status` leave it to the caller to write it.
+//! The list of ended upstream runs for which a downstream task has yet to run ([`crate::follow`]). Methods that take `status` leave it to
+//! the caller to write it.
 
 use super::ctx::ApplyContext;
 use super::runs::NewRun;
@@ -13,7 +14,7 @@ use crate::tables::Key;
 use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};
 
 impl NewRun {
-    /// Gives the run what it gets from the one that it follows.
+    /// Passes the origin, time, parameters and inputs from an upstream run on to the new run.
     pub(super) fn follow(&mut self, followed: FollowedRun) {
         let scheduled_at = followed.downstream_scheduled_at();
         if let Some(origin) = followed.origin {
@@ -32,13 +33,14 @@ impl ApplyContext<'_> {
         Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
     }
 
-    /// Returns the input that a task gives to others. Only a finished run has a result: that of any other is meant for its next attempt.
+    /// Returns the input that a task gives to others. Only a finished run has a result: in any other run, the field holds data for the next
+    /// attempt.
     pub(super) fn input_from(&self, task: TaskId, run: Option<&Run>) -> Result<(String, Vec<u8>), StorageFault> {
         let result = run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
         Ok((self.name_or_id(task)?, result.unwrap_or_default()))
     }
 
-    /// Appends an ended run to a follower's list, and makes the follower due.
+    /// Appends an ended run to a downstream task's list, and makes the downstream task due.
     pub(super) fn add_run_to_follow(
         &mut self,
         id: TaskId,
@@ -71,7 +73,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Keeps the result of a parent for the only run of a task. The task fails if its inputs become too large.
+    /// Keeps the result of an upstream task for the only run of a task. The task fails if its inputs become too large.
     pub(super) fn add_input(
         &mut self,
         id: TaskId,
@@ -127,7 +129,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Empties the list of a task with a new schedule, unless the task was a follower and stays one.
+    /// Empties the list of a task with a new schedule, unless the task has the schedule `after_each` both before and after the change.
     pub(super) fn drop_runs_to_follow_of_old_schedule(
         &mut self,
         id: TaskId,
@@ -158,7 +160,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Records a miss of a follower, and opens its problem.
+    /// Records a miss of a downstream task, and opens its problem.
     pub(super) fn record_not_followed(
         &mut self,
         id: TaskId,

@@ -68,7 +68,7 @@ impl ApplyContext<'_> {
         Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
     }
 
-    /// Frees the capacity of the ready runs for which a worker that has left or was drained was the last one.
+    /// Frees the capacity of the ready runs that have no suitable worker any more, after this worker has left or was drained.
     pub(super) fn free_capacity_of_worker(&mut self, session: &Session) -> Result<(), StorageFault> {
         // Saves a search for each further run with the same demands.
         let mut served = BTreeSet::new();
@@ -122,7 +122,7 @@ impl ApplyContext<'_> {
         self.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
         // A blocked run that leaves may have held up one with a higher limit.
         let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
-        // One that arrives may be the first in the order, and have a higher limit than the others. The first of all needs a timer.
+        // A newly blocked run may sort first, and have a higher limit than the others. A group's first blocked run needs a rate timer.
         let may_fit = capacity.blocked > before.blocked
             && capacity.taken < u64::from(group.limit)
             && (before.blocked == 0 || !self.exceeds_rate(run, capacity.reserved)?);
@@ -168,7 +168,7 @@ impl ApplyContext<'_> {
             from = key;
             let mut new = old.clone();
             new.rate_timer = None;
-            // The last one keeps its capacity, so that its end continues this work.
+            // The last run of this step takes capacity even without a worker, so that its end unblocks the remaining runs.
             new.state = RunState::Pending(Ready);
             new.has_left_group = left > 0 && self.lacks_worker(&old)?;
             self.update_run(&old, &new)?;

@@ -26,7 +26,7 @@ pub(super) fn delete(
             ctx.delete_run(&mut status, &run)?;
             runs += 1;
             if status.is_needed {
-                // An earlier run of its occurrence counts now.
+                // Runs that need this occurrence now depend on an earlier run of it, if there is one.
                 ctx.wake_releaser(id, run.scheduled_at);
             }
         }

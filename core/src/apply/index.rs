@@ -13,7 +13,7 @@ use crate::tables::{Key, ReadyPosition, TaskList, WaitingEntry};
 use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
-/// Priority of a run that yields: below that of any task.
+/// Priority of the runs of backfills, which yield to all others: below that of any task.
 const YIELDING_PRIORITY: i8 = i8::MIN;
 
 /// Returns the index entry of a task: in the waiting queue by due time, or among the ended tasks by end time.
@@ -58,8 +58,8 @@ pub(crate) fn task_list_sort_times(status: &TaskStatus) -> [Option<Timestamp>; T
     })
 }
 
-/// Returns the index entries of a run. One that has not ended is in the list of unfinished runs, in the list of its state, and in the waiting
-/// queue if `Due` concerns it. A child is in the lists of children instead of the first, and in none once it has ended.
+/// Returns the index entries of a run. One that has not ended is in the list of unfinished runs, in the list of its state, and in the
+/// waiting queue if `Due` concerns it. A child is in the lists of children instead of the first, and in none once it has ended.
 pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
     let (policy, at) = (&run.policy, run.scheduled_at);
     // A backfill has the oldest times, so it would otherwise hold up all regular runs until its end.
@@ -72,7 +72,7 @@ pub(crate) fn run_index_keys(run: &Run) -> [Option<Key<'_>>; 4] {
             let group = policy.group.as_ref().map_or("", |group| group.name.as_str());
             Some(Key::Blocked(&run.namespace, group, priority, at, run.id))
         }
-        // The status of its task lists it.
+        // Other pending runs need no index, because the status of their task lists them.
         RunState::Pending(_) => None,
         RunState::Expanded => Some(Key::Expanded(run.id)),
         RunState::Assigned { session, .. } | RunState::Running { session, .. } => Some(Key::Running(session, run.id)),
@@ -134,7 +134,7 @@ impl ApplyContext<'_> {
         let before = old.and_then(|status| task_index_key(id, status));
         let after = new.and_then(|status| task_index_key(id, status));
         self.move_key(&before, &after);
-        // The ticker has passed this entry if the change is its own, like the end of a pause at a run time.
+        // The entry is unchanged and due, but the ticker may have scanned past it, as when a pause ends exactly at a run time.
         if let Some(Key::Waiting(priority, at, _)) = after
             && before == after
             && at <= self.now()
@@ -307,7 +307,7 @@ impl ApplyContext<'_> {
         self.set_run(old.id, Some(old), Some(new))
     }
 
-    /// Returns the counter of a run. Children count until they end, and their parent before and after them.
+    /// Returns the counter of a run. A child counts until it ends. A parent counts only while it has no unfinished children.
     fn run_counter_mut(&mut self, run: &Run) -> Option<&mut u64> {
         Some(match run.state {
             RunState::Expanded => return None,

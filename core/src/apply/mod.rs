@@ -1,7 +1,7 @@
 //! The state machine: applies log entries to the tables, deterministically and without I/O of its own.
 //!
-//! Each command has its own file. `authorize` checks the caller first. Handlers validate a command, then change records through their context,
-//! which maintains the indexes. If a handler rejects a command, its staged changes are rolled back.
+//! Each command has its own file. `authorize` checks the caller first. Handlers validate a command, then change records through their
+//! context, which maintains the indexes. If a handler rejects a command, its staged changes are rolled back.
 
 mod access;
 mod after;
@@ -233,7 +233,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             search::store_search_result(ctx, *task, *generation, *next)
         }
         Command::Access(change) => access::apply_change(ctx, change),
-        // The entry itself has closed the minute before.
+        // Nothing is left to do: the start of each entry writes the totals of the previous minute.
         Command::Beat => Ok(Reply::Done),
         Command::NoticesDone { numbers } => notice::delete_notices(ctx, numbers),
         Command::Problems { open, close, review } => problems::update(ctx, open, close, review),

@@ -57,7 +57,7 @@ pub(super) fn record_due_occurrences(
     Ok(())
 }
 
-/// Gives a task another schedule, with the parents and the ending that it waits for. A task in the spool stays there. The caller writes
+/// Gives a task another schedule, with its upstream tasks and their required outcome. A task in the spool stays there. The caller writes
 /// `status`.
 pub(super) fn reschedule(
     ctx: &mut ApplyContext<'_>,
@@ -73,7 +73,7 @@ pub(super) fn reschedule(
     }
     status.kind = ScheduleKind::from_schedule(schedule);
     status.fail_reason = None;
-    // A later occurrence was handled before the time was set back.
+    // Forget a last occurrence that lies in the future. It is from before the clock was set back.
     status.last_scheduled = status.last_scheduled.filter(|at| *at <= ctx.now());
     let is_spooled = status.state == TaskState::Spooled;
     if !is_spooled {

@@ -150,7 +150,7 @@ impl ApplyContext<'_> {
             let task = found.as_ref().map_or(TaskId(0), |(id, _)| *id);
             needs.push(Need { task, at: None, met_by: None });
             if let Some((_, mut needed)) = found.filter(|(_, needed)| !needed.is_needed) {
-                // No index depends on it.
+                // No index depends on this flag, so the record is written directly.
                 needed.is_needed = true;
                 self.put(&Key::Status(task), &needed);
             }
@@ -167,7 +167,7 @@ impl ApplyContext<'_> {
         })
     }
 
-    /// Writes a run whose needs have changed. If they were its obstacle and are met, it goes on.
+    /// Writes a run whose needs have changed. If the run was waiting for them and they are now met, it stops waiting.
     fn store_needs(&mut self, status: &mut TaskStatus, old: &Run, mut run: Run) -> Result<(), StorageFault> {
         let is_released = matches!(run.state, RunState::Pending(Needing { .. })) && !run.has_unmet_needs();
         if is_released && !self.defer_if_overlapping(status, &mut run)? {

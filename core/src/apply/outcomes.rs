@@ -71,7 +71,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Adds a record, and deletes up to two old ones. So outcomes need no duty of their own.
+    /// Adds a record, and deletes up to two old ones. So the leader needs no separate cleanup for outcomes.
     fn add_outcome_record(
         &mut self,
         task: TaskId,

@@ -14,7 +14,7 @@ use crate::run::{Run, RunOrigin, RunState};
 use crate::task::{OverlapPolicy, TaskStatus};
 
 impl ApplyContext<'_> {
-    /// Returns where a run goes that is neither skipped nor refused.
+    /// Decides whether a run may start now, or must wait for other runs of its task.
     pub(super) fn place_run(
         &self,
         task: TaskId,
@@ -123,7 +123,7 @@ impl ApplyContext<'_> {
 
     /// Applies a changed overlap policy to the runs that wait.
     pub(super) fn apply_changed_overlap(&mut self, status: &mut TaskStatus, task: TaskId) -> Result<(), StorageFault> {
-        // The newest come first, so that the oldest stays.
+        // Defer the newest runs first, so that the oldest run stays live.
         for number in status.live.clone().into_iter().rev() {
             let old = self.listed_run(RunId::new(task, number))?;
             let mut new = old.clone();

@@ -59,7 +59,7 @@ pub(super) fn resume(
             ctx.record_missed_occurrences(id, &mut status, range)?;
         }
         if matches!(task.spec.schedule, Schedule::After { .. }) {
-            // It keeps waiting for its parents, paused or not.
+            // It keeps waiting for its upstream tasks, paused or not.
         } else if status.last_scheduled.is_none() || status.kind != ScheduleKind::OneShot {
             // A task for `now` that was paused before it ran still has its occurrence.
             queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;

@@ -14,7 +14,7 @@ use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
 use crate::task::{ScheduleKind, TaskState, TaskStatus};
 
-/// Applies what the leader has found. It finds again whatever does not fit into this step.
+/// Opens, closes and reviews problems for the leader. Items beyond the limit are dropped, and the leader proposes them again.
 pub(super) fn update(
     ctx: &mut ApplyContext<'_>,
     open: &[(ProblemId, Report)],
@@ -108,7 +108,7 @@ impl ApplyContext<'_> {
 
     /// Closes the problem of missed occurrences if a new run is the next regular one, or makes up for the last of them.
     pub(super) fn close_missed_problem(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
-        // The runs of the step that has found the gap do not end it.
+        // Runs that are created together with the miss, or that only catch up, do not close the problem.
         if status.recent.missed_at.is_none_or(|at| at == self.now())
             || run.origin == RunOrigin::CatchUp
             || status.is_orphan
@@ -172,7 +172,7 @@ impl ApplyContext<'_> {
     fn announce_problem(&mut self, mut problem: Problem) -> Result<(), StorageFault> {
         let now = self.now();
         let due = problem.due_announcement(&self.staged, now)?;
-        // Their incident would otherwise stay open for ever.
+        // Tell former receivers that the problem is closed for them. Their incident would otherwise stay open for ever.
         for to in problem.receivers.iter().filter(|to| !due.receivers.contains(to)) {
             let mut notice = Notification::for_problem(to, &problem, Stage::Closed, now);
             notice.report.is_rerouted = true;

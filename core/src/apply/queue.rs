@@ -14,8 +14,8 @@ use crate::report::Incident;
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
 use crate::time::Timestamp;
 
-/// Settles the oldest failures. With the last one, it closes the problems of the queue. A retry counts only the jobs that run again, and
-/// closes nothing if it finds no failure.
+/// Retries or dismisses the oldest failed jobs. After the last job, it closes the problems of the queue. A retry counts only the jobs that
+/// run again, and closes nothing if it finds no failure.
 pub(super) fn settle(
     ctx: &mut ApplyContext<'_>,
     namespace: &str,
@@ -45,7 +45,7 @@ pub(super) fn settle(
 /// Retries or dismisses a job. Returns whether it runs again.
 fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
     let old = ctx.status(id)?;
-    // Old arguments must not undo the work of a later call.
+    // Do not retry a job whose name a later job has taken: its old arguments could undo the newer work.
     let retries = retries && !ctx.is_superseded(id, &old)?;
     let run_again = || match old.runs_created {
         // The job was missed.

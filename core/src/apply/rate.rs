@@ -18,7 +18,7 @@ impl ApplyContext<'_> {
             return Ok(Some(self.now()));
         };
         if self.time_unconfirmed {
-            // The start would get an old time, and leave its window too early.
+            // While the leader's clock is unconfirmed, a start would be logged with an old time, and stop counting too early.
             return Ok(Some(self.now().plus_millis(1)));
         }
         let mut log: StartLog = self.get(&Key::StartLog(&run.namespace, group))?.unwrap_or_default();

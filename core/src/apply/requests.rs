@@ -11,7 +11,7 @@ use crate::tables::Key;
 
 type Handler<'a> = fn(&mut ApplyContext<'a>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
 
-/// Applies a command unless its request has a stored reply. Rejects are not stored.
+/// Applies a command unless its request has a stored reply. Rejections are not stored.
 pub(super) fn apply_once<'a>(
     ctx: &mut ApplyContext<'a>,
     item: &CommandWithOrigin,
@@ -61,7 +61,8 @@ pub(super) fn apply_once<'a>(
     Ok(known.reply)
 }
 
-/// Counts a caller's key for its namespace, and returns that. A caller without access to it uses up its own first namespace instead.
+/// Counts a request key against the quota of its namespace, and returns the charged namespace. A caller without access to that namespace is
+/// charged for its own first namespace instead.
 fn count_request_key_against_quota(ctx: &mut ApplyContext<'_>, namespace: &str) -> Result<String, HandlerError> {
     let own = ctx.caller.rights.namespaces.names().and_then(|names| names.first());
     let charged = own.filter(|_| !ctx.caller.rights.reaches(namespace)).map_or(namespace, String::as_str).to_owned();

@@ -52,7 +52,7 @@ pub(super) fn resolve_lost_run(
                 // The delay frees the capacity of its old group.
                 RunState::Pending(Delayed { until: ctx.now() })
             } else if old.state.uses_capacity() {
-                // It keeps its place.
+                // The run keeps the group capacity that it has.
                 status.pause.as_ref().map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
             } else {
                 match ctx.manual_run_state(id.task, &status, &old.origin)? {

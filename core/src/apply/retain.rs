@@ -1,7 +1,7 @@
 //! `Retain`: applies the retention rules, in bounded steps.
 //!
-//! History is not state: the current runs of a task ([`crate::task::CurrentRun`]) and ended tasks with a name stay. Neither has an entry
-//! that is due in the index of expiries, so the janitor does not come back for them.
+//! Retention deletes only history. The current runs of a task ([`crate::task::CurrentRun`]) and ended tasks with a name stay. Neither has
+//! an entry that is due in the index of expiries, so the janitor does not come back for them.
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
@@ -118,7 +118,7 @@ fn expire_runs(
             return Ok(());
         }
     }
-    // The next step goes on. If a whole step has found only runs that stay, those behind them wait until one of these expires.
+    // The next `Retain` continues here. But if this step has deleted nothing, it waits until one of the kept runs expires.
     let rest = has_deleted.then_some(RetentionCursor { number: next, ..oldest });
     *status.retention_cursor_mut(outcome) = rest.map(|rest| rest.merge(left)).or(left);
     Ok(())

@@ -94,8 +94,7 @@ impl ApplyContext<'_> {
         Ok(())
     }
 
-    /// Returns where a run that an operator starts or repeats goes under the overlap policy. It overtakes runs that wait for
-    /// their needs.
+    /// Applies the overlap policy to a run that an operator starts or repeats. The run overtakes runs that wait for their needs.
     pub(super) fn manual_run_state(
         &mut self,
         id: TaskId,
@@ -121,7 +120,7 @@ impl ApplyContext<'_> {
         }
     }
 
-    /// Counts the first start of a run, and tells the task's heartbeat address. A backfill is not late.
+    /// Counts the first start of a run, and pings the task's monitoring URL. A backfill never counts as late.
     pub(super) fn record_first_start(&mut self, status: &TaskStatus, run: &Run) {
         let late_ms = self.now().millis_since(run.scheduled_at);
         self.meta.minute.count_run_start(if run.origin.is_current() { late_ms } else { 0 });
@@ -191,7 +190,7 @@ impl ApplyContext<'_> {
         }
         self.release_next_deferred_run(status, new.id.task)?;
         self.update_task_state(status, Some(state));
-        // A backfill that is withdrawn leaves its occurrence as it was, so there is nothing to follow.
+        // A backfill that is withdrawn leaves its occurrence as it was, so downstream tasks get no run for it.
         let is_withdrawn = state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
         if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
             status.dependents = self.update_dependents_after_run(status.kind, &new)?;
@@ -234,7 +233,7 @@ impl ApplyContext<'_> {
             let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
                 continue;
             };
-            // Most runs end like the one before, which saves a scan.
+            // Usually the run at the cursor has this outcome and is the only one to delete, which saves a scan.
             let is_listed =
                 |run: &Run| run.child.is_none() && run.state.is_terminal() && run_outcome(run.state) == outcome;
             let runs: Vec<Run> = match self.find_run(RunId::new(ended.task, oldest.number))? {

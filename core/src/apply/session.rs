@@ -65,7 +65,7 @@ pub(super) fn open(
         }
     };
     let worker = &session.worker;
-    // Also when it is reopened: a worker with another journal may have had the name meanwhile.
+    // Write the name for a reopened session, too: a worker with another journal may have had the name meanwhile.
     ctx.put(&Key::Worker(worker), &id);
     delete_absent(ctx, worker)?;
     ctx.update_children_of_worker(worker)?;
@@ -120,10 +120,10 @@ fn resume_lost_attempt(
     Ok(ctx.update_run(&old, run)?)
 }
 
-/// Settles the name of a session. A name stays with its holder unless the caller could have been that worker.
+/// Decides the worker name of a session. A name that is in use can be taken only by a caller with the rights of its holder.
 ///
-/// A worker that the cluster does not remember then gets a suffix, so that no token blocks another by taking its name first. A machine is
-/// refused instead, because runs on each worker and drains know it by its name.
+/// If the name is taken, a temporary worker gets a suffix, so that no token blocks another by taking its name first. A machine is refused
+/// instead, because runs on each worker and drains know it by its name.
 fn claim_name(ctx: &ApplyContext<'_>, session: &mut Session) -> Result<(), HandlerError> {
     if !session.is_remembered() && !is_name_free(ctx, &session.worker)? {
         let suffix = format!("~{:08x}", hash::stable_hash(&session.journal.to_le_bytes()) as u32);
@@ -289,7 +289,7 @@ fn held_run(ctx: &ApplyContext<'_>, id: RunId) -> Result<(Run, AttemptToken), St
     held.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} is in the running list but has no session")))
 }
 
-/// Deletes a session without runs. Any other gets no new ones. Returns whether it stays.
+/// Deletes a session without runs. A session with runs is marked as closing instead. Returns whether the session stays.
 fn close_or_remove(ctx: &mut ApplyContext<'_>, id: SessionId, mut session: Session) -> Result<bool, StorageFault> {
     let stays = !held_run_ids(ctx, id, None, 1)?.is_empty();
     if stays {

@@ -37,7 +37,7 @@ pub(super) fn submit(
     if let Some(reply) = ctx.claim_name(id, spec, policy, first)? {
         return Ok(reply);
     }
-    // After the name: the tasks of a file that is applied again exist, and need no quota.
+    // Check the quota after the name: when a file is applied again, its tasks exist already and need no quota.
     ctx.require_task_quota(&spec.namespace)?;
     let keeps_name = spec.name.is_some() && policy.if_exists.is_none();
     if keeps_name && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {

@@ -1,7 +1,7 @@
 //! Unique tasks: those with the policy [`IfExists`].
 //!
-//! A name has at most two that have not ended: one that has started, and its *successor*, which waits for it. A further call joins the one
-//! that has not started. The name refers to the newest. An ended task that an operator retries stays outside of this order.
+//! A name has at most two tasks that have not ended: one that has started, and its *successor*, which waits for it. A further call joins
+//! the one that has not started. The name refers to the newest. An ended task that an operator retries stays outside of this order.
 //!
 //! A unique task never takes the name of another kind of task, which would let a file run its migration again.
 
@@ -99,7 +99,7 @@ impl ApplyContext<'_> {
                 (new.scheduled_at, new.state) = match (until, run.state) {
                     (Some(until), _) => (until, RunState::Pending(Delayed { until })),
                     (None, RunState::Pending(Delayed { .. })) => (self.now(), self.state_for_due_run(&status, &run)?),
-                    // It keeps its place, so that frequent calls do not starve it.
+                    // The run keeps its place in the queue, so that frequent calls do not starve it.
                     (None, state) => (run.scheduled_at, state),
                 };
                 self.update_run(&run, &new)?;
@@ -119,7 +119,7 @@ impl ApplyContext<'_> {
         Ok(holder != Some(id))
     }
 
-    /// Whether a task is a successor.
+    /// Whether a unique task must wait for an earlier task with the same name.
     pub(super) fn has_predecessor(&self, id: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
         Ok(status.policy.if_exists.is_some() && self.unique_tasks(&self.unique_spec(id)?)?.get(1) == Some(&id))
     }

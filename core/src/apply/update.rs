@@ -34,7 +34,7 @@ pub(super) fn update(
         require_generation(id, &old, generation)?;
     }
     if next.is_none() && (spec, policy) == (&stored.spec, &old.policy) {
-        // The answer is still stored: a repetition must not undo what others change meanwhile.
+        // Nothing changes, but the reply is stored anyway, so that a repeated request cannot undo later changes by others.
         return Ok(Reply::Task {
             id,
             name: stored.spec.name,
@@ -128,7 +128,7 @@ fn check_update(
     ctx.require_calendars(&spec.namespace, &spec.bounds)
 }
 
-/// Returns the parents and the required ending of the new schedule, if the schedule changes.
+/// Returns the upstream tasks and the required outcome of the new schedule, if the schedule changes.
 fn resolve_new_upstreams(
     ctx: &ApplyContext<'_>,
     id: TaskId,

@@ -64,7 +64,7 @@ pub enum LeaderHint {
         /// Task.
         task: TaskId,
     },
-    /// A run was assigned for the first time or has ended, and its task has a heartbeat address.
+    /// A run was assigned for the first time or has ended, and its task has a monitoring URL to ping.
     Heartbeat {
         /// Run.
         run: RunId,

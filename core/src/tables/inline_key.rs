@@ -3,13 +3,13 @@
 use std::cmp::Ordering;
 
 const INLINE_WORDS: usize = 5;
-/// Bytes that need no allocation: enough for all keys without a text. The last byte of the words is their number.
+/// Bytes that need no allocation: enough for all keys without a string. The last byte of the words holds the length.
 const INLINE_BYTES: usize = 8 * INLINE_WORDS - 1;
 
 /// A key whose first bytes are stored as numbers. Keys are ordered like their bytes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct InlineKey {
-    /// The first bytes, big-endian and padded with zeros, then their number, which tells padding from zeros of the key.
+    /// The first bytes, big-endian and padded with zeros, then their length, which tells padding from zeros of the key.
     head: [u64; INLINE_WORDS],
     tail: Box<[u8]>,
 }

@@ -194,13 +194,13 @@ define_keys! {
     Dependent(upstream: TaskId, downstream: TaskId) in Groups = 3;
     /// Recent starts of a group with a rate, by namespace and name.
     StartLog(namespace: &'a str, group: &'a str) in Groups = 4 => StartLog;
-    /// Expiry of that record.
+    /// Expiry of a group's log of starts.
     StartLogExpiry(at: Timestamp, namespace: &'a str, group: &'a str) in Groups = 5;
     /// The unique tasks that have not ended, by namespace and name.
     UniqueTasks(namespace: &'a str, name: &'a str) in Groups = 6 => UniqueTasks;
     /// Counters of a queue, by namespace and name.
     Queue(namespace: &'a str, name: &'a str) in Groups = 7 => QueueCounts;
-    /// A run that a task still has to follow: that task, then the number in its list.
+    /// An upstream run after which a task has yet to run, by that task and the number in its list.
     Followed(task: TaskId, number: u64) in Groups = 12 => FollowedRun;
     /// A task that needs another, by namespace and the name of the needed one.
     NeededBy(namespace: &'a str, name: &'a str, task: TaskId) in Groups = 16;

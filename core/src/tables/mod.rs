@@ -1,6 +1,9 @@
 //! The state as ordered key-value tables: their names, their keys, and staged changes.
 //!
 //! `core` defines the contents. [`View`] hides the storage: memory in tests, RocksDB in a node.
+//!
+//! Beside records, the tables hold indexes whose keys sort in the order in which the leader needs them, so finding work is a short range
+//! scan. Nothing here writes to a disk: `apply` stages its changes, and the store writes them as one batch.
 
 mod audit;
 mod inline_key;
@@ -191,8 +194,8 @@ pub struct SchedulerMetadata {
     pub calendar_generation: u64,
     /// The latest reset of `now` by an operator.
     pub clock_reset: Option<ClockReset>,
-    /// Version of the time zone data used for the run times of all tasks. Empty if they must be computed again: before the first leader, and
-    /// after the time was set back.
+    /// Version of the time zone data used for the run times of all tasks. Empty if they must be computed again: before the first leader,
+    /// and after the time was set back.
     pub zone_data: String,
     /// Id of the newest access token.
     pub last_access_token: u64,
@@ -226,12 +229,12 @@ pub struct SchedulerMetadata {
     pub level: u32,
     /// A higher feature level that all members support, and since when.
     pub next_level: Option<(u32, Timestamp)>,
-    /// Time of the backup from which the cluster was restored. Set until the scheduler is started: before, the cluster sends no messages,
-    /// because the one from which the backup is may still live.
+    /// Time of the backup from which the cluster was restored. Set until the scheduler is started: until then the cluster sends no
+    /// notifications, because the original cluster may still be running.
     pub restored_from: Option<Timestamp>,
-    /// Ids below `last_task` that restores have left to the clusters before.
+    /// Number of task ids that restores have skipped, because the original cluster may have used them after the backup.
     pub skipped_task_ids: u64,
-    /// Set while more is due than one round fires.
+    /// Set while more tasks are due than the leader can fire in one round.
     pub burst: Option<BacklogPeriod>,
     /// Hash of all changes of the tables since the beginning of the cluster.
     pub history: u64,
@@ -251,9 +254,9 @@ pub struct HashCheckpoint {
 /// A time in which leaders have fired one round after the other, because more was due. An occurrence that waits for its turn is not missed.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct BacklogPeriod {
-    /// Its first round.
+    /// Time of the first round.
     pub since: Timestamp,
-    /// Its newest round.
+    /// Time of the newest round.
     pub last: Timestamp,
 }
 
@@ -289,7 +292,7 @@ impl SchedulerMetadata {
     pub(crate) fn update_history_hash(&mut self, index: u64, written: u64) {
         let mut hash = Fnv::default();
         hash.add(&written.to_be_bytes());
-        // Every record ends with its checksum. This one contains the history so far.
+        // Every record ends with its checksum. The checksum of this record covers the previous history hash, too.
         let counters = encode(Kind::Meta, &*self);
         hash.add(&counters[counters.len() - 4..]);
         self.history = hash.finish();

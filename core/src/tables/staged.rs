@@ -102,7 +102,7 @@ impl<V: View + ?Sized> StagedView<V> {
 
     /// Removes a key.
     pub fn delete(&mut self, table: Table, key: Vec<u8>) {
-        // No value has this length.
+        // No value has three bytes, so a deletion hashes differently from every write.
         self.record_change(table, &key, &[0; 3]);
         self.writes[table as usize].push(key, None);
     }

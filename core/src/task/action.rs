@@ -21,11 +21,12 @@ pub struct EncodedAction {
 /// Where an action is carried out, and so what it survives.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ExecutionLocation {
-    /// In the worker's process, and it ends with it.
+    /// In the worker's process. The action ends when that process does.
     #[default]
     Worker,
     /// On the worker's machine. It survives the worker's process.
     Machine,
-    /// On other machines, under a name that says which try of which run it is. Any worker can follow it, and none ends it by leaving.
+    /// On other machines, under a name that says which try of which run it is. It survives its worker, and any other worker can reattach to
+    /// it.
     Remote,
 }

@@ -3,7 +3,7 @@
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The declaration of a parameter. Its value is a text.
+/// The declaration of a parameter. Its value is a string.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct ParamSpec {
     /// Explanation for the person who chooses the value.

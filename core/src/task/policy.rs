@@ -1,7 +1,7 @@
 //! Policies: how the runs of a task are treated.
 //!
-//! A policy is a field of [`Policy`] and a row of [`POLICIES`]. Flags, task documents, cluster settings, the wire, validation and the tables
-//! in the docs all read the row, so a new policy needs no other declaration.
+//! A policy is a field of [`Policy`] and a row of [`POLICIES`]. Flags, task documents, cluster settings, the wire, validation and the
+//! tables in the docs all read the row, so a new policy needs no other declaration.
 //!
 //! A task's definition keeps the policies that its owner asked for, as text ([`PolicySpec`]). When the task is accepted, the leader settles
 //! all policies: the other policies come from the cluster's settings, and then stay fixed ([`TaskSpec::resolve_policy`]).
@@ -30,7 +30,7 @@ pub struct Policy {
     pub catch_up_every_ms: u64,
     /// Handling of runs of the task that would overlap.
     pub overlap: OverlapPolicy,
-    /// Failed runs.
+    /// How failed runs are tried again.
     pub tries: RetryPolicy,
     /// Handling of an unknown outcome; always set in a settled policy.
     pub delivery: Option<DeliveryGuarantee>,
@@ -40,13 +40,13 @@ pub struct Policy {
     pub site: ExecutionLocation,
     /// Longest attempt, in milliseconds.
     pub time_limit_ms: Option<u64>,
-    /// History.
+    /// How long ended runs are kept.
     pub retention: Retention,
     /// Notifications.
     pub notify: Vec<NotifyRule>,
     /// Number of failed or lost runs in a row that opens a problem.
     pub alert_after: u32,
-    /// Address of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
+    /// URL of a monitoring service that is notified when each run starts and ends. It raises an alarm when a notification is missing.
     pub heartbeat_url: Option<String>,
     /// Maximum number of children that run at once.
     pub parallel: Option<u32>,
@@ -103,7 +103,8 @@ impl Default for Policy {
 }
 
 impl Policy {
-    /// Returns the overlap policy for the runs that the task lists. With `each_worker`, `overlap` holds for the children on each worker instead.
+    /// Returns the overlap policy for the runs that the task lists. With `each_worker`, `overlap` holds for the children on each worker
+    /// instead.
     pub fn task_overlap(&self) -> OverlapPolicy {
         if self.run.each_worker { OverlapPolicy::Allow } else { self.overlap }
     }
@@ -201,13 +202,13 @@ pub static POLICIES: &[PolicyField] = &[
         "Notify a monitoring service (Healthchecks.io's convention) when runs start and end, so that it notices missing ones"),
 ];
 
-/// Follows `keep_for` in a task that states only that one.
+/// Name of the policy that takes the value of `keep_for` if a task states only `keep_for`.
 const KEEP_FAILED_FOR: &str = "keep_failed_for";
 
 /// How a policy is written in a task document.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum PolicyValueKind {
-    /// A text.
+    /// A string.
     Text,
     /// A number.
     Number,
@@ -215,9 +216,9 @@ pub enum PolicyValueKind {
     Flag,
     /// One of these words, each with its meaning.
     Word(Vec<(&'static str, &'static str)>),
-    /// A list of texts.
+    /// A list of strings.
     List,
-    /// A mapping of texts to texts; each pair is written `KEY=VALUE`.
+    /// A mapping of strings to strings; each pair is written `KEY=VALUE`.
     Map,
 }
 
@@ -264,7 +265,7 @@ impl PolicyField {
     }
 }
 
-/// The policies that a task asks for, by name, as text in its canonical form. Lists have several texts.
+/// The policies that a task asks for, by name, as text in its canonical form. Lists have several strings.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct PolicySpec(BTreeMap<String, Vec<String>>);
 
@@ -406,7 +407,7 @@ impl TaskSpec {
                 "needs a task with a name that runs once: now, at an instant, or after a delay",
             ));
         }
-        // Each run of a follower has inputs of its own, so no other run makes up for it.
+        // Each run of a downstream task has inputs of its own, so no other run makes up for it.
         if self.is_chained() && !asks_for("overlap") {
             policy.overlap = OverlapPolicy::QueueAll;
         }
@@ -437,7 +438,7 @@ impl TaskSpec {
             }
         }
         if self.is_chained() {
-            // Its default came from its schedule, which may change.
+            // The old default for `overlap` came from the schedule `after_each`, which the update may replace.
             kept.overlap = defaults.overlap;
         }
         kept

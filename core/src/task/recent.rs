@@ -23,7 +23,7 @@ pub enum OccurrenceOutcome {
 }
 
 impl OccurrenceOutcome {
-    /// All marks.
+    /// All outcomes.
     pub const ALL: [OccurrenceOutcome; 5] = [
         OccurrenceOutcome::Finished,
         OccurrenceOutcome::Failed,
@@ -38,27 +38,27 @@ impl OccurrenceOutcome {
     }
 }
 
-/// The marks of the newest occurrences, four bits each. The newest is in the lowest bits.
+/// The outcomes of the newest occurrences, four bits each. The newest is in the lowest bits.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct OutcomeHistory(u64);
 
 impl OutcomeHistory {
-    /// Number of marks that are kept.
+    /// Number of outcomes that are kept.
     pub const OUTCOMES_MAX: u32 = 16;
 
-    /// Adds a mark. The oldest one beyond the limit is forgotten.
+    /// Adds an outcome. The oldest one beyond the limit is forgotten.
     pub fn push(&mut self, mark: OccurrenceOutcome) {
         self.0 = self.0 << 4 | mark as u64;
     }
 
-    /// Returns the marks, newest first.
+    /// Returns the outcomes, newest first.
     pub fn outcomes(self) -> impl Iterator<Item = OccurrenceOutcome> {
         let bits = (0..Self::OUTCOMES_MAX).map(move |n| self.0 >> (4 * n) & 0xf);
         bits.map_while(|bits| OccurrenceOutcome::ALL.into_iter().find(|mark| *mark as u64 == bits))
     }
 
-    /// Returns the number of failures since the newest success, as far as the strip reaches. Occurrences without a result of their own do
-    /// not count.
+    /// Returns the number of failures since the newest success, as far as this history reaches. Occurrences without a result of their own
+    /// do not count.
     pub fn failures_in_a_row(self) -> u32 {
         let since_success = self.outcomes().take_while(|mark| *mark != OccurrenceOutcome::Finished);
         since_success.filter(|mark| *mark == OccurrenceOutcome::Failed).count() as u32
@@ -78,7 +78,7 @@ pub struct RecentActivity {
     pub missed_at: Option<Timestamp>,
     /// Time of the first of the newest consecutive runs that failed or have an unknown outcome. Cancelled runs do not count.
     pub failing_since: Option<Timestamp>,
-    /// Number of these runs.
+    /// Number of consecutive runs that failed or have an unknown outcome.
     pub failures: u32,
     /// Number of the run that last finished, failed or was lost, and showed the health of its task; 0 before the first.
     pub health_run: u64,

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 /// A pause: the task keeps its place in the tables but is not fired, and its runs wait.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Pause {
-    /// For people.
+    /// Note for operators.
     pub note: String,
     /// When it resumes by itself.
     pub until: Option<Timestamp>,
@@ -35,8 +35,8 @@ impl RetentionCursor {
     }
 }
 
-/// An ended run that is still the state of its task, so that retention keeps it. A task that can run again or has a name has four,
-/// which are mostly the same:
+/// An ended run that retention keeps, because it is the newest of its kind. A task that can run again or has a name has four, which are
+/// mostly the same:
 ///
 /// 1. the one with the highest number, which `logs` and `wait` read;
 /// 2. the one with the latest scheduled time;
@@ -83,7 +83,7 @@ impl TaskStatus {
             return;
         }
         let new = CurrentRun { number: run.id.number, scheduled_at: run.scheduled_at, is_overdue: false };
-        // Only the times of a schedule show whether a backfill is of an older day.
+        // The time of a backfill can be compared with that of other runs only if the task has a recurring schedule.
         let is_dated = run.origin.is_current() || self.kind == ScheduleKind::Periodic;
         // A run from the future is from before the clock was set back.
         let is_later = |old: CurrentRun| {
@@ -163,14 +163,15 @@ impl TaskStatus {
         }
     }
 
-    /// Whether only a backfill is to blame if an occurrence finds a live run. It is not once a regular run has lasted a whole interval.
+    /// Whether the occurrence `at` overlaps a run only because a backfill has delayed that run. This ends once the regular run has itself
+    /// lasted a whole interval.
     pub fn is_held_up_by_backfill(&self, at: Timestamp) -> bool {
         let interval_ms = at.millis_since(self.last_scheduled.unwrap_or(at));
         let is_late = |since| !self.has_regular_live_run() || at.millis_since(since) < interval_ms;
         self.held_up_at.is_some_and(is_late)
     }
 
-    /// Whether the outcome of a run says how the task is now. That of a retried or LOST run does not, once a later run has had one.
+    /// Whether the outcome of a run says how the task is now. A retried or LOST run does not, once a later run has an outcome.
     pub fn shows_health(&self, run: &Run) -> bool {
         let has_had_outcome = run.tries_before.is_some() || run.state.is_lost();
         run.origin.is_current() && !(has_had_outcome && run.id.number < self.recent.health_run)
@@ -189,7 +190,7 @@ impl TaskStatus {
         })
     }
 
-    /// Adds a run to the live runs. It takes the turn if it needs one.
+    /// Adds a run to the live runs. A backfill or catch-up run also takes the task's `turn`, if that is free.
     pub(crate) fn add_live_run(&mut self, run: &Run) {
         if let Err(at) = self.live.binary_search(&run.id.number) {
             self.live.insert(at, run.id.number);

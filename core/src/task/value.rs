@@ -41,9 +41,9 @@ pub(super) enum PolicyValue<'a> {
     IfExists(&'a mut Option<IfExists>),
     Labels(&'a mut BTreeMap<String, String>),
     Notify(&'a mut Vec<NotifyRule>),
-    /// Names of tasks. A text may have several, separated by commas.
+    /// Names of tasks. A string may have several, separated by commas.
     Tasks(&'a mut Vec<String>),
-    /// An http or https address.
+    /// An http or https URL.
     Url(&'a mut Option<String>),
 }
 

@@ -7,7 +7,7 @@ use crate::command::Reply;
 use crate::limits;
 
 pub(super) fn record_refusals(ctx: &mut ApplyContext<'_>, refusals: &[Refusal]) -> Result<Reply, HandlerError> {
-    // A report has a limited number of distinct callers, and one more line for each call.
+    // A report has a limited number of lines for distinct callers, plus one line per kind of call for all further callers.
     let most = limits::REFUSAL_RECORDS_PER_MINUTE_MAX + Call::ALL.len();
     for refusal in refusals.iter().take(most) {
         let name = match refusal.principal.map(|principal| ctx.load_access(principal)) {

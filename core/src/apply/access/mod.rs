@@ -131,7 +131,7 @@ impl ApplyContext<'_> {
             return Err(unauthenticated_error(problem).into());
         };
         let exchange = TokenExchangeTerms { uses_left, ..exchange };
-        // The record stays until the token expires, so that a repeated call gets its answer.
+        // The record stays until the token expires, so that a repeated call gets its reply.
         let used = AccessToken { exchange: Some(exchange), ..token };
         self.put(&Key::AccessToken(id), &used);
         Ok((used, exchange))

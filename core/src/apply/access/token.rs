@@ -17,7 +17,7 @@ pub(super) fn login(
     lifetime_ms: Option<u64>,
 ) -> Result<Reply, HandlerError> {
     let (token, exchange) = ctx.redeem_token()?;
-    // The shorter one counts. `None` stands for a token that never expires.
+    // The shorter lifetime applies. `None` stands for a token that never expires.
     let lifetimes = [exchange.lifetime_ms, lifetime_ms];
     let lifetime_ms = lifetimes.into_iter().flatten().min();
     let personal = token.to_personal_token(lifetime_ms, hash, ctx.now());

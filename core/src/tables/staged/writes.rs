@@ -18,13 +18,13 @@ pub(super) struct Writes {
     index: RefCell<NewestWriteIndex>,
 }
 
-/// Places in the log.
+/// Finds the position of each key's newest write in the log.
 #[derive(Default)]
 struct NewestWriteIndex {
     /// Number of writes that the index covers.
     len: usize,
     newest: BTreeMap<InlineKey, usize>,
-    /// Writes and those that they replace, as far as both are still in the log. In order of the former.
+    /// Pairs of positions in the log: a write, and the older write of the same key that it replaces. Sorted by the newer write.
     replacements: Vec<(usize, usize)>,
 }
 
