@@ -16,6 +16,7 @@ mod line;
 mod times;
 mod zone;
 
+use crate::clock::from_jiff;
 use event::{Event, File};
 use jiff::civil::{Date, Time};
 use jiff::tz::TimeZone;
@@ -204,12 +205,12 @@ impl EventLength {
             EventLength::Days(days) => Some(at.plus_millis(i64::from(*days) * DAY_MS)),
             EventLength::To(end, _) if at == series.first => Some(*end),
             EventLength::To(_, length) => {
-                let local = series.clock.to_datetime(to_jiff_timestamp(at)).checked_add(*length);
+                let local = series.to_local(at).checked_add(*length);
                 local.ok().and_then(|local| local_to_instant(local, &series.clock))
             }
             EventLength::For(span) => {
                 let end = to_jiff_timestamp(at).to_zoned(series.clock.clone()).checked_add(*span);
-                end.ok().map(|end| Timestamp::from_millis(end.timestamp().as_millisecond()))
+                end.ok().map(|end| from_jiff(end.timestamp()))
             }
         };
         end.unwrap_or(Timestamp::MAX)
@@ -252,10 +253,8 @@ impl Reader<'_> {
     fn read(&mut self, events: &[Event]) -> Result<usize, Problem> {
         let mut unread = 0;
         let mut instances: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
-        for event in events.iter().filter(|event| !event.uid.is_empty()) {
-            if event.instance.is_some() {
-                instances.entry(&event.uid).or_default().push(event);
-            }
+        for event in events.iter().filter(|event| !event.uid.is_empty() && event.instance.is_some()) {
+            instances.entry(&event.uid).or_default().push(event);
         }
         // The moved rest of a series can count, although its beginning does not.
         let moving = events.iter().filter(|event| event.counts && event.future_range().is_some());
@@ -291,9 +290,7 @@ impl Reader<'_> {
         if self.replaced.contains(&event.line) {
             return Ok(());
         }
-        let Some(start) = &event.start else {
-            return Err(Problem::new(event.line, "the event has no DTSTART").into());
-        };
+        let start = event.start.as_ref().ok_or_else(|| Problem::new(event.line, "the event has no DTSTART"))?;
         let series = self.parse_series(start)?;
         let length = self.parse_length(event, start, &series)?;
         let exceptions = self.collect_exceptions(event, instances, &series)?;
@@ -307,10 +304,9 @@ impl Reader<'_> {
                 ahead = at.plus_millis(DAY_MS).millis_since(moved.series.first).max(ahead);
             }
             let read = |line: &Line, text: &str| self.parse_instant(line, text, &series);
-            let (from, until) = (self.events.from, self.events.until);
-            let range = (from.plus_millis(-reach - DAY_MS), until.plus_millis(ahead));
-            let lines = (event.rules.as_slice(), event.dates.as_slice());
-            let times = self.work.expand_series(&series, lines, &read, range)?;
+            let from = self.events.from.plus_millis(-reach - DAY_MS);
+            let until = self.events.until.plus_millis(ahead);
+            let times = self.work.expand_series(&series, &event.rules, &event.dates, &read, from, until)?;
             (times, self.parse_periods(event, &series)?)
         } else {
             (vec![series.first], Vec::new())
@@ -320,7 +316,7 @@ impl Reader<'_> {
             let (from, to, is_day) = match moves.range(..=at).next_back() {
                 None if event.counts => (at, end, is_day),
                 Some((_, Some(moved))) => {
-                    let local = series.clock.to_datetime(to_jiff_timestamp(at)).saturating_add(moved.shift);
+                    let local = series.to_local(at).saturating_add(moved.shift);
                     let from = local_to_instant(local, &moved.series.clock).unwrap_or(Timestamp::MAX);
                     (from, moved.length.end_time(from, &moved.series), moved.series.is_day)
                 }
@@ -390,11 +386,12 @@ impl Reader<'_> {
         line: &Line,
         old: &Series,
     ) -> Result<(Timestamp, Option<SeriesMove>), Failure> {
-        let local = |at: Timestamp, series: &Series| series.clock.to_datetime(to_jiff_timestamp(at));
         let at = match self.parse_exception(line, &line.value, old)? {
             ExcludedOccurrence::At(at) => at,
-            ExcludedOccurrence::Day(day) => local_to_instant(day.to_datetime(local(old.first, old).time()), &old.clock)
-                .ok_or_else(|| out_of_range_error(line))?,
+            ExcludedOccurrence::Day(day) => {
+                local_to_instant(day.to_datetime(old.to_local(old.first).time()), &old.clock)
+                    .ok_or_else(|| out_of_range_error(line))?
+            }
         };
         if !event.counts {
             return Ok((at, None));
@@ -406,7 +403,7 @@ impl Reader<'_> {
         if !series.is_day && !old.is_day {
             series.clock = old.clock.clone();
         }
-        let shift = local(series.first, &series).duration_since(local(at, old));
+        let shift = series.to_local(series.first).duration_since(old.to_local(at));
         Ok((at, Some(SeriesMove { shift, series, length })))
     }
 
@@ -489,8 +486,7 @@ impl Reader<'_> {
         let (line, length) = match (&event.end, &event.duration) {
             (Some(line), _) => {
                 let end = self.parse_instant(line, &line.value, series)?;
-                let local = |at: Timestamp| series.clock.to_datetime(to_jiff_timestamp(at));
-                (line, EventLength::To(end, local(end).duration_since(local(series.first))))
+                (line, EventLength::To(end, series.to_local(end).duration_since(series.to_local(series.first))))
             }
             (None, Some(line)) => (line, EventLength::For(parse_duration(line, &line.value)?)),
             (None, None) => {
@@ -555,7 +551,7 @@ fn is_exception(exceptions: &BTreeSet<ExcludedOccurrence>, at: Timestamp, series
     if exceptions.is_empty() {
         return false;
     }
-    let day = series.clock.to_datetime(to_jiff_timestamp(at)).date();
+    let day = series.to_local(at).date();
     exceptions.contains(&ExcludedOccurrence::At(at)) || exceptions.contains(&ExcludedOccurrence::Day(day))
 }
 

@@ -3,6 +3,7 @@
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
+use sched_core::schedule::to_unix_seconds;
 
 /// A clock change, as instants and offsets in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -23,33 +24,22 @@ impl OffsetChange {
 /// Changes to look at: the next few years.
 const CHANGES_MAX: usize = 12;
 
-pub(crate) fn to_unix_second(at: Timestamp) -> i64 {
-    at.as_millis().div_euclid(1000)
-}
-
-pub(crate) fn from_unix_second(second: i64) -> Timestamp {
-    Timestamp::from_millis(second.saturating_mul(1000))
-}
-
 /// Converts an instant; those outside of jiff's range become the epoch.
 pub(crate) fn to_jiff_timestamp(second: i64) -> jiff::Timestamp {
     jiff::Timestamp::from_second(second).unwrap_or(jiff::Timestamp::UNIX_EPOCH)
 }
 
-pub(crate) fn utc_offset_at(zone: &TimeZone, second: i64) -> i64 {
-    i64::from(zone.to_offset(to_jiff_timestamp(second)).seconds())
-}
-
 /// Returns the local time at an instant.
 pub(crate) fn to_local_time(zone: &TimeZone, at: Timestamp) -> DateTime {
-    zone.to_datetime(to_jiff_timestamp(to_unix_second(at)))
+    zone.to_datetime(to_jiff_timestamp(to_unix_seconds(at)))
 }
 
 /// Returns the next changes of the offset after an instant.
 pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<OffsetChange> {
-    let mut before = utc_offset_at(zone, to_unix_second(after));
+    let after = to_jiff_timestamp(to_unix_seconds(after));
+    let mut before = i64::from(zone.to_offset(after).seconds());
     let mut found = Vec::new();
-    for change in zone.following(to_jiff_timestamp(to_unix_second(after))).take(CHANGES_MAX) {
+    for change in zone.following(after).take(CHANGES_MAX) {
         let (at, after) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
         if after != before {
             found.push(OffsetChange { at, before, after });
@@ -75,5 +65,10 @@ pub(crate) fn next_forward_clock_change(zone: &TimeZone, after: Timestamp) -> Op
 /// Whether the clock has shown this time before.
 pub(crate) fn is_repeated_local_time(zone: &TimeZone, at: Timestamp) -> bool {
     next_backward_clock_change(zone, at)
-        .is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_second(at)))
+        .is_some_and(|fold| (fold.at..fold.at + fold.before - fold.after).contains(&to_unix_seconds(at)))
+}
+
+/// Converts an instant from jiff's type.
+pub(crate) fn from_jiff(at: jiff::Timestamp) -> Timestamp {
+    Timestamp::from_millis(at.as_millisecond())
 }

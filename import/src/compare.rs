@@ -216,7 +216,9 @@ impl<'a> LogComparer<'a> {
     /// Counts a line for its day, and records the downtime before a boot.
     fn advance_to(&mut self, at: Timestamp) {
         let day = self.days.entry(at.as_millis() / DAY_MS).or_insert(Day { oldest: at, newest: at, lines: 0 });
-        (day.oldest, day.newest, day.lines) = (day.oldest.min(at), day.newest.max(at), day.lines + 1);
+        day.oldest = day.oldest.min(at);
+        day.newest = day.newest.max(at);
+        day.lines += 1;
         let previous = self.previous.replace(at).unwrap_or(at).min(at);
         let (began, ended) = self.silence;
         let is_recent = (0..=BOOT_MS_MAX).contains(&at.millis_since(ended));
@@ -305,7 +307,8 @@ impl<'a> LogComparer<'a> {
         let mut jobs = Vec::new();
         for (key, mut result) in results {
             let extra = unpaired.remove(&key).unwrap_or_default();
-            (result.extra, result.first_extra_at) = (extra.len(), extra.first().map(Timestamp::to_string));
+            result.extra = extra.len();
+            result.first_extra_at = extra.first().map(Timestamp::to_string);
             jobs.push(result);
         }
         // Most services have no timer.

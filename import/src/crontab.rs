@@ -116,7 +116,8 @@ fn has_too_many_jobs(text: &str) -> bool {
         }
         // Debian's cron accepts fewer lines as variables, and each other line becomes a job.
         if parse_variable(line, Dialect::Debian).is_none() {
-            (jobs, copied_bytes) = (jobs + 1, copied_bytes.saturating_add(variables_bytes));
+            jobs += 1;
+            copied_bytes = copied_bytes.saturating_add(variables_bytes);
         }
     }
     jobs > USER_JOBS_MAX || copied_bytes > USER_VARIABLES_BYTES_MAX
@@ -366,8 +367,9 @@ impl<'a> Crontab<'a> {
         };
         convert_random_delay(of_cronie("RANDOM_DELAY"), &mut draft);
         if line.schedule.contains('~') && self.dialect == Dialect::Cronie {
-            let what = "the random number is drawn again whenever the cron there reads the file; here it stays";
-            draft.differences.push(what.to_owned());
+            draft.report_difference(
+                "the random number is drawn again whenever the cron there reads the file; here it stays",
+            );
         }
         let zone = of_cronie("CRON_TZ").map(|zone| format!("CRON_TZ={zone} ")).unwrap_or_default();
         let parts = twins.iter().map(|twin| self.dialect.read(&format!("{zone}{}", twin.schedule), self.context));
@@ -377,8 +379,9 @@ impl<'a> Crontab<'a> {
                 ScheduleForm::Other(_) => None,
             });
             if clocks.next().is_some_and(|first| clocks.any(|clock| clock != first)) {
-                let what = "its lines treat a change of the clock differently there; here one rule holds for all";
-                draft.differences.push(what.to_owned());
+                draft.report_difference(
+                    "its lines treat a change of the clock differently there; here one rule holds for all",
+                );
             }
             Expression::new(parts, self.context)
         });
@@ -412,8 +415,9 @@ fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraft) {
         None | Some((_, Ok(0))) => {}
         Some((_, Ok(minutes))) => {
             draft.jitter_ms = u64::from(minutes) * 60_000;
-            let what = "the random delay is one for all jobs there, until the cron restarts; here each run has its own";
-            draft.differences.push(what.to_owned());
+            draft.report_difference(
+                "the random delay is one for all jobs there, until the cron restarts; here each run has its own",
+            );
         }
         Some((text, Err(_))) => draft.left_out.push(format!("RANDOM_DELAY={text}")),
     }

@@ -11,23 +11,18 @@ mod unix;
 
 use crate::expression::{Context, Translation, TranslationError};
 
-/// Expands the `@` words that a system knows.
-fn expand_macro(text: &str, words: &[&str]) -> String {
-    let fields = match text {
-        "@yearly" | "@annually" => "0 0 1 1 *",
-        "@monthly" => "0 0 1 * *",
-        "@weekly" => "0 0 * * 0",
-        "@daily" | "@midnight" => "0 0 * * *",
-        "@hourly" => "0 * * * *",
-        "@noon" => "0 12 * * *",
-        "@minutely" => "* * * * *",
-        _ => text,
-    };
-    if words.contains(&text) { fields.to_owned() } else { text.to_owned() }
+/// Whether a field is a plain wildcard.
+fn is_wildcard(text: &str) -> bool {
+    matches!(text, "*" | "?")
 }
 
-/// The `@` words that most systems know.
-const COMMON_MACROS: [&str; 7] = ["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@hourly"];
+/// Returns the name or range of names at the start of an item: `MON-FRI` of `MON-FRI/2`, and `MON-` of `MON-5`.
+fn leading_names(item: &str) -> &str {
+    let is_letter = |c: char| c.is_ascii_alphabetic();
+    let rest = item.trim_start_matches(is_letter);
+    let rest = rest.strip_prefix('-').map_or(rest, |last| last.trim_start_matches(is_letter));
+    &item[..item.len() - rest.len()]
+}
 
 /// Returns the fields of an expression, if there are as many as the system wants.
 fn split_fields<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
@@ -102,12 +97,6 @@ impl Dialect {
         (Dialect::Croner, "croner"),
         (Dialect::NodeCron, "node-cron"),
     ];
-
-    /// Returns the word of the command line.
-    pub fn as_str(self) -> &'static str {
-        let found = Self::ALL.into_iter().find(|(dialect, _)| *dialect == self);
-        found.map_or("", |(_, word)| word)
-    }
 
     /// Reads an expression as this system reads it.
     pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {

@@ -84,8 +84,7 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
     draft.set_policy("missed", "skip");
     if record.retries > 0 {
         draft.set_policy("tries", &record.retries.saturating_add(1).to_string());
-        let what = "the pauses between its tries are those of policy.retry_delay, not Dkron's";
-        draft.differences.push(what.to_owned());
+        draft.report_difference("the pauses between its tries are those of policy.retry_delay, not Dkron's");
     }
     if let Some(address) = record.owner_email.as_deref().filter(|address| !address.is_empty()) {
         draft.mail_on_failure(address);
@@ -102,7 +101,8 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
     let (Ok(first), Ok(last)) = (first, last) else {
         return draft.into_invalid_job("starts_at or expires_at is not a time");
     };
-    (draft.bounds.not_before, draft.bounds.until) = (first, last);
+    draft.bounds.not_before = first;
+    draft.bounds.until = last;
     let context_there = Context {
         zone: record.timezone.as_deref().filter(|zone| !zone.is_empty()).unwrap_or(context.zone),
         now: Timestamp::EPOCH,
@@ -131,7 +131,7 @@ fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
     }
     match counts.into_iter().min() {
         Some(1) => {}
-        Some(count) => draft.differences.push(format!("runs on {count} nodes there, here on one worker")),
+        Some(count) => draft.report_difference(format!("runs on {count} nodes there, here on one worker")),
         None => draft.set_policy("each_worker", "true"),
     }
 }
@@ -255,7 +255,7 @@ fn convert_http(config: &mut ExecutorConfig, draft: &mut JobDraft) -> Result<Htt
     } else {
         "; here they are not"
     };
-    draft.differences.push(format!("redirects are followed there{others}"));
+    draft.report_difference(format!("redirects are followed there{others}"));
     let seconds = config.parse("timeout", |seconds| seconds.parse::<u64>().ok());
     Ok(HttpAction {
         method: config.take("method").unwrap_or_else(|| "GET".to_owned()).to_ascii_uppercase(),

@@ -1,12 +1,13 @@
 //! One schedule of another system: its translation, and its runs in both systems.
 
-use crate::clock::{self, is_repeated_local_time, to_local_time, to_unix_second};
+use crate::clock::{self, is_repeated_local_time, to_local_time};
 use crate::dialects::apscheduler::Trigger;
-use crate::fields::{Fields, NativeCron, join_expressions};
+use crate::fields::{Fields, NativeCron, cron_schedule};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use sched_core::schedule::{
-    Recurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, Zones, explain,
+    Recurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, Zones, explain, format_instant,
+    from_unix_seconds, to_unix_seconds,
 };
 
 /// Why a schedule of another system has no counterpart here.
@@ -64,7 +65,7 @@ pub(crate) enum SearchBehavior {
     /// A run that the clock skips starts this many seconds after the change.
     SecondsAfterGap(i64),
     /// See [`Trigger`].
-    Trigger(Trigger),
+    Trigger(Box<Trigger>),
 }
 
 /// Every nth week, counted by fugit from Tuesday, 1 January 2019.
@@ -89,7 +90,7 @@ impl WeekFilter {
         };
         let matches = |at: i64| ((at - first).div_euclid(7 * 86_400) + 1 + self.plus) % self.every == 0;
         self.days >> to_local_time(zone, at).day() & 1 == 1
-            || matches(to_unix_second(at)) && instant(to_local_time(zone, at).date()).is_some_and(matches)
+            || matches(to_unix_seconds(at)) && instant(to_local_time(zone, at).date()).is_some_and(matches)
     }
 }
 
@@ -117,7 +118,7 @@ impl SourceSchedule {
         for _ in 0..SKIPPED_RUNS_MAX {
             at = self.runs.next_after(at).at()?;
             let is_moved = delay != 0
-                && clock::next_forward_clock_change(&self.zone, at).is_some_and(|gap| gap.at == to_unix_second(at));
+                && clock::next_forward_clock_change(&self.zone, at).is_some_and(|gap| gap.at == to_unix_seconds(at));
             let starts = if is_moved { at.plus_millis(delay * 1000) } else { at };
             if starts > after && self.accepts(after, at) {
                 return Some(starts);
@@ -228,7 +229,7 @@ impl Expression {
             SearchBehavior::Trigger(_) => "it loses runs when the clock is set forward",
         };
         let changes = clock::next_offset_changes(&there.zone, now).into_iter().take(COMPARED_CLOCK_CHANGES_MAX);
-        let starts = changes.map(|change| clock::from_unix_second(change.at - 1));
+        let starts = changes.map(|change| from_unix_seconds(change.at - 1));
         let mut told: Vec<String> = Vec::new();
         for start in std::iter::once(now).chain(starts) {
             let (here, there) = (
@@ -265,22 +266,12 @@ const COMPARED_CLOCK_CHANGES_MAX: usize = 3;
 /// Runs that are compared from each instant on: those of an hour, one a minute, and some more.
 const COMPARED_RUNS_MAX: usize = 100;
 
-/// Formats an instant without milliseconds.
-pub(crate) fn format_instant(at: Timestamp) -> String {
-    at.to_string().replace(".000Z", "Z")
-}
-
 pub(crate) fn collect_runs(
     after: Timestamp,
     most: usize,
     next: impl Fn(Timestamp) -> Option<Timestamp>,
 ) -> Vec<Timestamp> {
     std::iter::successors(next(after), |at| next(*at)).take(most).collect()
-}
-
-fn cron_schedule(written: &[NativeCron], zone: &str, clock: (SkippedTimePolicy, RepeatedTimePolicy)) -> Schedule {
-    let (expr, dst) = join_expressions(written, zone, clock);
-    Schedule::Cron { expr, zone: zone.to_owned(), dst }
 }
 
 fn compile_schedule(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence, TranslationError> {
@@ -290,27 +281,23 @@ fn compile_schedule(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence
     })
 }
 
-/// Returns a schedule of fixed instants apart from local time.
-pub(crate) fn non_cron_translation(schedule: Schedule) -> Translation {
-    Translation { form: ScheduleForm::Other(schedule), zone: None, answers: SearchBehavior::Fixed, pool: Vec::new() }
-}
-
-/// Returns the schedule of an expression whose runs do not depend on questions.
-pub(crate) fn cron_translation(written: NativeCron, clock: (SkippedTimePolicy, RepeatedTimePolicy)) -> Translation {
-    Translation {
-        form: ScheduleForm::Cron(vec![written], clock),
-        zone: None,
-        answers: SearchBehavior::Fixed,
-        pool: Vec::new(),
+impl From<ScheduleForm> for Translation {
+    fn from(form: ScheduleForm) -> Self {
+        Self { form, zone: None, answers: SearchBehavior::Fixed, pool: Vec::new() }
     }
 }
 
+/// Returns the translation of a schedule that is not a cron expression.
+pub(crate) fn non_cron_translation(schedule: Schedule) -> Translation {
+    ScheduleForm::Other(schedule).into()
+}
+
 impl Fields {
-    /// Returns the schedule of these fields, as [`cron_translation`] does.
+    /// Returns the translation of these fields, with these policies for clock changes.
     pub(crate) fn to_translation(
         &self,
         clock: (SkippedTimePolicy, RepeatedTimePolicy),
     ) -> Result<Translation, TranslationError> {
-        Ok(cron_translation(self.to_native_cron()?, clock))
+        Ok(ScheduleForm::Cron(vec![self.to_native_cron()?], clock).into())
     }
 }

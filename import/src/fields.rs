@@ -1,7 +1,9 @@
 //! The fields of a cron expression: read as another system reads them, written as this one does.
 
 use crate::expression::TranslationError;
-use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
+use sched_core::schedule::{
+    CRON_MONTH_NAMES, DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, bit_ranges, range_bits,
+};
 
 /// A field of an expression, with the numbers that it can contain.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -19,13 +21,7 @@ pub(crate) const SECOND: FieldSpec = FieldSpec { name: "second", least: 0, most:
 pub(crate) const MINUTE: FieldSpec = FieldSpec { name: "minute", ..SECOND };
 pub(crate) const HOUR: FieldSpec = FieldSpec { name: "hour", most: 23, end: 23, ..SECOND };
 pub(crate) const MONTH_DAY: FieldSpec = FieldSpec { name: "day", least: 1, most: 31, end: 31, names: &[] };
-pub(crate) const MONTH: FieldSpec = FieldSpec {
-    name: "month",
-    least: 1,
-    most: 12,
-    end: 12,
-    names: &["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"],
-};
+pub(crate) const MONTH: FieldSpec = FieldSpec { name: "month", least: 1, most: 12, end: 12, names: &CRON_MONTH_NAMES };
 /// Sunday is 0.
 pub(crate) const WEEKDAY: FieldSpec =
     FieldSpec { name: "weekday", least: 0, most: 6, end: 6, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] };
@@ -66,8 +62,10 @@ pub(crate) enum ReversedRange {
 }
 
 /// The forms of this system.
-const NATIVE_SYNTAX: SyntaxRules =
+pub(crate) const NATIVE_SYNTAX: SyntaxRules =
     SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
+/// Like [`NATIVE_SYNTAX`], but `?` is not a wildcard.
+pub(crate) const STAR_ONLY_SYNTAX: SyntaxRules = SyntaxRules { open: "*", ..NATIVE_SYNTAX };
 
 impl FieldSpec {
     pub(crate) fn invalid_value_error(&self, text: &str) -> TranslationError {
@@ -131,19 +129,36 @@ impl FieldSpec {
         Ok(u8::try_from(number).unwrap_or(u8::MAX))
     }
 
-    /// Reads a list.
-    pub(crate) fn parse_list(&self, text: &str, forms: SyntaxRules) -> Result<u64, TranslationError> {
-        text.split(',').try_fold(0, |bits, item| Ok(bits | self.parse_item(item, forms)?))
+    /// Reads a list with a dialect's own parser for the items.
+    pub(crate) fn parse_list(
+        &self,
+        text: &str,
+        parse_item: impl Fn(&Self, &str) -> Result<u64, TranslationError>,
+    ) -> Result<Field, TranslationError> {
+        let numbers = text.split(',').try_fold(0, |bits, item| Ok(bits | parse_item(self, item)?))?;
+        Ok(self.field_from_bits(text, numbers))
+    }
+
+    /// Reads the number after `#`: which of a month's Mondays, for example, is meant. An error quotes `item`.
+    pub(crate) fn parse_nth(&self, nth: &str, item: &str) -> Result<u8, TranslationError> {
+        nth.parse().ok().filter(|nth| (1..=5).contains(nth)).ok_or_else(|| self.invalid_value_error(item))
+    }
+
+    /// Returns the field `*`.
+    pub(crate) fn wildcard(&self) -> Field {
+        self.field_from_bits("*", self.wildcard_bits())
     }
 
     /// Returns a field that contains the numbers of a list.
     pub(crate) fn parse_field(&self, text: &str, forms: SyntaxRules) -> Result<Field, TranslationError> {
-        Ok(self.field_from_bits(text, self.parse_list(text, forms)?))
+        self.parse_list(text, |unit, item| unit.parse_item(item, forms))
     }
 
     /// Returns a field with these numbers; `text` is their text in the other system.
     pub(crate) fn field_from_bits(&self, text: &str, numbers: u64) -> Field {
-        Field { numbers: normalize_sunday(self, numbers), special: Vec::new(), text: text.to_owned() }
+        // Sunday counts once, as 0.
+        let numbers = if self.name == "weekday" { (numbers | numbers >> 7) & WEEKDAY.wildcard_bits() } else { numbers };
+        Field { numbers, special: Vec::new(), text: text.to_owned() }
     }
 
     /// Writes a set of numbers as this system reads them: in its original form if it means the same here.
@@ -154,44 +169,19 @@ impl FieldSpec {
         }
         // Numbers have at most two digits here.
         let is_short = text.split(|c: char| !c.is_ascii_digit()).all(|number| number.len() <= 2);
-        if is_short && here.parse_list(text, NATIVE_SYNTAX).is_ok_and(|same| normalize_sunday(here, same) == numbers) {
+        if is_short && here.parse_field(text, NATIVE_SYNTAX).is_ok_and(|same| same.numbers == numbers) {
             return text.to_owned();
         }
         let in_steps = (2..=self.end / 2).find(|step| range_bits(self.least, self.end, *step) == numbers);
         if let Some(step) = in_steps {
             return format!("*/{step}");
         }
-        let mut items = Vec::new();
-        let mut rest = numbers;
-        while rest != 0 {
-            let first = rest.trailing_zeros();
-            let length = (rest >> first).trailing_ones();
-            if length > 2 {
-                items.push(format!("{first}-{}", first + length - 1));
-            } else {
-                items.extend((first..first + length).map(|number| number.to_string()));
-            }
-            rest &= !(((1 << length) - 1) << first);
-        }
-        items.join(",")
+        bit_ranges(numbers, "-", |number| number.to_string()).join(",")
     }
-}
-
-/// Counts Sunday once, as 0.
-fn normalize_sunday(unit: &FieldSpec, numbers: u64) -> u64 {
-    match unit.name {
-        "weekday" => (numbers | numbers >> 7) & WEEKDAY.wildcard_bits(),
-        _ => numbers,
-    }
-}
-
-/// Returns the set of every nth number of a range.
-pub(crate) fn range_bits(first: u8, last: u8, step: u8) -> u64 {
-    (first..=last).step_by(usize::from(step)).fold(0, |bits, number| bits | 1 << number)
 }
 
 /// The numbers that a field contains.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(crate) struct Field {
     /// Bit n is number n.
     pub(crate) numbers: u64,
@@ -228,6 +218,14 @@ impl Field {
     }
 }
 
+impl FromIterator<Field> for Field {
+    fn from_iter<I: IntoIterator<Item = Field>>(items: I) -> Self {
+        let mut field = Self::default();
+        items.into_iter().for_each(|item| field.add(item));
+        field
+    }
+}
+
 /// All fields of an expression.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Fields {
@@ -252,6 +250,24 @@ pub(crate) struct NativeCron {
 }
 
 impl Fields {
+    /// Reads six fields with the same parser. `weekdays` says how the dialect numbers the weekdays.
+    pub(crate) fn parse(
+        [second, minute, hour, day, month, weekday]: [&str; 6],
+        weekdays: &FieldSpec,
+        parse: impl Fn(&FieldSpec, &str) -> Result<Field, TranslationError>,
+    ) -> Result<Self, TranslationError> {
+        Ok(Self {
+            seconds: parse(&SECOND, second)?,
+            minutes: parse(&MINUTE, minute)?,
+            hours: parse(&HOUR, hour)?,
+            days: parse(&MONTH_DAY, day)?,
+            months: parse(&MONTH, month)?,
+            weekdays: parse(weekdays, weekday)?,
+            years: None,
+            both: true,
+        })
+    }
+
     /// Returns the fields of an expression without seconds and years.
     pub(crate) fn from_five_fields(minutes: Field, hours: Field, days: Field, months: Field, weekdays: Field) -> Self {
         Self {
@@ -311,11 +327,11 @@ impl Fields {
 }
 
 /// Joins expressions and finds the simplest policy that treats clock changes in this way.
-pub(crate) fn join_expressions(
+pub(crate) fn cron_schedule(
     written: &[NativeCron],
     zone: &str,
     (gap, fold): (SkippedTimePolicy, RepeatedTimePolicy),
-) -> (String, DstPolicy) {
+) -> Schedule {
     let texts: Vec<&str> = written.iter().map(|one| one.text.as_str()).collect();
     let exact = DstPolicy::Exactly(gap, fold);
     let fixed = |wanted| written.iter().all(|one| one.fixed_hours == wanted);
@@ -326,5 +342,5 @@ pub(crate) fn join_expressions(
         (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) if fixed(false) => DstPolicy::Shift,
         _ => exact,
     };
-    (texts.join("; "), dst)
+    Schedule::Cron { expr: texts.join("; "), zone: zone.to_owned(), dst }
 }

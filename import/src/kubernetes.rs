@@ -155,12 +155,11 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
         CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",
         CronJobAction::Container => "needs a worker that runs containers (--containers)",
     };
-    draft.differences.push(format!("{what}; delete the CronJob when its task is here, or both run"));
+    draft.report_difference(format!("{what}; delete the CronJob when its task is here, or both run"));
     if carrier == CronJobAction::Job
         && spec.job_template["spec"]["ttlSecondsAfterFinished"].as_u64().is_none_or(|kept| kept < 600)
     {
-        let what = "ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs";
-        draft.differences.push(what.to_owned());
+        draft.report_difference("ended Jobs stay for 10 to 60 minutes, and count against a quota of Jobs");
     }
     let action = match carrier {
         CronJobAction::Job => Ok(action_from_template(&spec.job_template, namespace)),
@@ -211,8 +210,7 @@ fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {
         return given;
     }
-    let what = "runs once a minute, as Kubernetes does with a shorter interval";
-    draft.differences.push(what.to_owned());
+    draft.report_difference("runs once a minute, as Kubernetes does with a shorter interval");
     "@every 1m"
 }
 
@@ -226,19 +224,17 @@ fn convert_retry_policy(job: &Value, draft: &mut JobDraft) {
         draft.set_policy("retry_delay", delay);
         draft.set_policy("retry_delay_max", longest);
         if pod["restartPolicy"] == "OnFailure" {
-            let what = "each try has a new pod here; there, the container starts again in the same one";
-            draft.differences.push(what.to_owned());
+            draft.report_difference("each try has a new pod here; there, the container starts again in the same one");
         }
     }
     if job["podFailurePolicy"].is_object() {
-        let what = "podFailurePolicy is left out: every failure of the pod uses a try";
-        draft.differences.push(what.to_owned());
+        draft.report_difference("podFailurePolicy is left out: every failure of the pod uses a try");
     }
     let limits = [job, pod].map(|of| of["activeDeadlineSeconds"].as_u64());
     if let Some(limit) = limits.into_iter().flatten().min() {
         draft.set_policy("time_limit", &format!("{limit}s"));
         if retries > 0 {
-            draft.differences.push(format!("each try has {limit}s here; there, all tries have them together"));
+            draft.report_difference(format!("each try has {limit}s here; there, all tries have them together"));
         }
     }
 }

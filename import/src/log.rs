@@ -1,5 +1,6 @@
 //! Lines of syslog and of `journalctl`: their times, and the starts and boots that they report.
 
+use crate::clock::from_jiff;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
 use serde_json::Value;
@@ -110,10 +111,6 @@ impl LineParser {
             (at.millis_since(self.now) <= FUTURE_MS_MAX).then_some(at)
         })
     }
-}
-
-fn from_jiff(at: jiff::Timestamp) -> Timestamp {
-    Timestamp::from_millis(at.as_millisecond())
 }
 
 fn split_word(text: &str) -> (&str, &str) {

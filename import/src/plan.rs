@@ -59,7 +59,7 @@ impl File {
 }
 
 /// A job of another system.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Job {
     /// Its location, such as `/etc/crontab:12`.
     pub source: String,
@@ -123,6 +123,11 @@ impl JobDraft {
         }
     }
 
+    /// Reports a way in which the task behaves differently from the original job.
+    pub(crate) fn report_difference(&mut self, what: impl Into<String>) {
+        self.differences.push(what.into());
+    }
+
     /// Starts each occurrence at most once, whatever its exit code.
     pub(crate) fn start_once(&mut self) {
         self.set_policy("delivery", "at-most-once");
@@ -173,18 +178,12 @@ impl JobDraft {
     pub(crate) fn into_skipped_job(self, why: impl Into<String>) -> Job {
         Job {
             namespace: self.namespace(),
-            is_invalid: false,
             source: self.source,
             origin: self.origin,
             name: self.name,
             schedule: self.schedule,
-            words: String::new(),
-            action_words: String::new(),
-            there: Vec::new(),
-            here: Vec::new(),
-            differences: Vec::new(),
             left_out: vec![why.into()],
-            task: None,
+            ..Job::default()
         }
     }
 
@@ -288,8 +287,10 @@ impl Job {
     /// Takes the task away, for this reason.
     pub fn skip(&mut self, why: String) {
         self.task = None;
-        (self.there, self.here) = (Vec::new(), Vec::new());
-        (self.differences, self.left_out) = (Vec::new(), vec![why]);
+        self.there.clear();
+        self.here.clear();
+        self.differences.clear();
+        self.left_out = vec![why];
     }
 }
 

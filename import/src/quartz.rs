@@ -1,6 +1,7 @@
 //! Jobs and triggers of Quartz, in the files that its `XMLSchedulingDataProcessorPlugin` reads.
 
 use crate::Dialect;
+use crate::clock::from_jiff;
 use crate::expression::{Context, Expression, Translation, TranslationError, non_cron_translation};
 use crate::plan::{File, Job, JobDraft, check_names};
 use roxmltree::Node;
@@ -157,7 +158,7 @@ fn convert_job(file: &File, node: Node<'_, '_>, own: &[Node<'_, '_>], context: &
     for ancestor in node.ancestors().skip(1).filter(Node::is_element) {
         report_other_elements(ancestor, &["schedule", "job", "trigger"], &mut draft);
     }
-    draft.differences.push(format!("its class is started by a remote worker that serves the queue {class}"));
+    draft.report_difference(format!("its class is started by a remote worker that serves the queue {class}"));
     let parts = own.iter().map(|trigger| translate_trigger(*trigger, own.len() == 1, &mut draft, context));
     let parts = parts.collect::<Result<Vec<_>, _>>();
     if own.len() > 1 && draft.bounds != Default::default() {
@@ -197,8 +198,7 @@ fn translate_trigger(
     if kind == "cron" {
         draft.bounds.not_before = start.or(draft.bounds.not_before);
         let zone = child_text(trigger, "time-zone");
-        let context_there = Context { zone: zone.unwrap_or(context.zone), ..*context };
-        let read = Dialect::Quartz.read(child_text(trigger, "cron-expression").unwrap_or_default(), &context_there)?;
+        let read = Dialect::Quartz.read(child_text(trigger, "cron-expression").unwrap_or_default(), context)?;
         return Ok(Translation { zone: zone.map(str::to_owned), ..read });
     }
     let unit_ms = match child_text(trigger, "repeat-interval-unit") {
@@ -221,8 +221,7 @@ fn translate_trigger(
     match number("repeat-count") {
         Some(again @ 0..) => {
             draft.bounds.count = Some(again.unsigned_abs() + 1);
-            let what = "its repeat-count counts from the first import, whatever has run there";
-            draft.differences.push(what.to_owned());
+            draft.report_difference("its repeat-count counts from the first import, whatever has run there");
         }
         None if kind == "simple" => return Err(TranslationError::Refused("has no number as repeat-count".to_owned())),
         _ => {}
@@ -235,12 +234,6 @@ fn translate_trigger(
 
 /// Reads a time with an offset, or a local one.
 fn parse_instant(text: &str, context: &Context<'_>) -> Result<Timestamp, TranslationError> {
-    let refused = || TranslationError::Refused(format!("{text:?} is not a time"));
-    if let Ok(at) = text.parse() {
-        return Ok(at);
-    }
-    let local: jiff::civil::DateTime = text.parse().map_err(|_| refused())?;
-    let zone = context.zones.zone(context.zone).ok_or_else(refused)?;
-    let at = zone.to_timestamp(local).map_err(|_| refused())?;
-    Ok(Timestamp::from_millis(at.as_millisecond()))
+    let local = || context.zones.zone(context.zone)?.to_timestamp(text.parse().ok()?).ok().map(from_jiff);
+    text.parse().ok().or_else(local).ok_or_else(|| TranslationError::Refused(format!("{text:?} is not a time")))
 }

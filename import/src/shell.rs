@@ -69,13 +69,13 @@ struct Step {
 }
 
 impl Step {
-    fn is_test(&self) -> bool {
-        let program = self.words.first().and_then(|word| word.rsplit('/').next());
-        matches!(program, Some("test" | "[" | "[[" | "command" | "which" | "type"))
+    /// Whether the step's program is one of these, in any folder.
+    fn runs(&self, programs: &[&str]) -> bool {
+        self.words.first().is_some_and(|word| programs.contains(&base_name(word)))
     }
 
-    fn is_probe(&self) -> bool {
-        self.words.first().is_some_and(|word| PROBES.contains(&base_name(word)))
+    fn is_test(&self) -> bool {
+        self.runs(&["test", "[", "[[", "command", "which", "type"])
     }
 
     /// Whether it fails without a message if another process holds its lock.
@@ -207,7 +207,7 @@ fn script_differences(line: &str) -> Vec<String> {
     }
     let is_guard = |step: &Step| step.is_test() && step.operator == "&&";
     let has_alternative = steps.iter().any(|step| step.operator == "||");
-    let has_probe = steps.get(first_work).is_some_and(|step| step.is_probe() && step.operator == "&&");
+    let has_probe = steps.get(first_work).is_some_and(|step| step.runs(&PROBES) && step.operator == "&&");
     if (has_probe || steps[..first_work].iter().any(is_guard)) && !has_alternative && !line.starts_with("if ") {
         found.push("if its test is false, the exit code is 1: cron ignores that, and here the run fails".to_owned());
     }
@@ -220,7 +220,7 @@ fn script_differences(line: &str) -> Vec<String> {
             "{program} leaves its job in the background, so the run may end at once, without the job's exit code"
         ));
     }
-    if steps.iter().any(|step| step.is_negated && step.is_work() && !step.is_probe() && step.operator != ";") {
+    if steps.iter().any(|step| step.is_negated && step.is_work() && !step.runs(&PROBES) && step.operator != ";") {
         found.push("`!` inverts the exit code: cron ignores that, and here a success counts as a failure".to_owned());
     }
     found

@@ -89,19 +89,20 @@ fn convert_timer(
             draft.description = expanded.filter(|text| command::is_literal(text)).unwrap_or_else(|| text.to_owned());
         }
     }
+    let specifiers = Specifiers::new(&service, manager);
     let description = unit.last_value("Unit", "Description").unwrap_or_default();
     let accuracy = timer.peek("Timer", "AccuracySec").and_then(parse_time_span);
-    let user = Specifiers::new(&service, manager).expand(unit.peek("Service", "User").unwrap_or_default());
+    let user = specifiers.expand(unit.peek("Service", "User").unwrap_or_default());
     let is_dynamic = unit.accept_off("Service", "DynamicUser");
     draft.origin = Some(Origin::Timer {
         user: user.ok().filter(|_| !is_dynamic),
         path: draft.source.clone(),
         unit: name.to_owned(),
         service: service.clone(),
-        description: Specifiers::new(&service, manager).expand(description).unwrap_or_default(),
+        description: specifiers.expand(description).unwrap_or_default(),
         accuracy_ms: accuracy.unwrap_or(ACCURACY_DEFAULT_MS),
     });
-    let action = service::convert_service(&unit, Specifiers::new(&service, manager), draft)?;
+    let action = service::convert_service(&unit, specifiers, draft)?;
     draft.left_out.extend(timer.unread_lines("Timer"));
     draft.left_out.extend(unit.unread_lines("Service"));
     Ok((expression, Action::Command(action)))
@@ -142,8 +143,9 @@ fn translate_triggers(
     let parts = if let Some((name, text)) = interval {
         draft.schedule = format!("{name}={text}");
         if triggers.iter().all(|(name, _)| name.starts_with("OnUnit")) {
-            let what = "may not run there: its timer waits until something else has started its service; here it starts by itself";
-            draft.differences.push(what.to_owned());
+            draft.report_difference(
+                "may not run there: its timer waits until something else has started its service; here it starts by itself",
+            );
         }
         draft.report_moved_interval(if *name == "OnUnitActiveSec" { "its last start" } else { "its last end" });
         Ok(vec![non_cron_translation(Schedule::Every {

@@ -23,7 +23,8 @@ pub struct Bounds {
 }
 
 /// Handling of an occurrence whose time a calendar closes.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum ClosedTimePolicy {
     /// It is skipped.
     #[default]
@@ -37,11 +38,7 @@ pub enum ClosedTimePolicy {
 impl ClosedTimePolicy {
     /// Returns the word used by API, command line and docs.
     pub fn as_str(self) -> &'static str {
-        match self {
-            ClosedTimePolicy::Skip => "skip",
-            ClosedTimePolicy::Before => "before",
-            ClosedTimePolicy::After => "after",
-        }
+        self.into()
     }
 }
 
@@ -55,7 +52,8 @@ pub struct Jitter {
 }
 
 /// Required ending of a task that others wait for.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr)]
+#[strum(serialize_all = "snake_case")]
 pub enum RequiredOutcome {
     /// Finished.
     #[default]
@@ -69,11 +67,7 @@ pub enum RequiredOutcome {
 impl RequiredOutcome {
     /// Returns the word used by API, command line and docs.
     pub fn as_str(self) -> &'static str {
-        match self {
-            RequiredOutcome::Success => "success",
-            RequiredOutcome::Failure => "failure",
-            RequiredOutcome::Any => "any",
-        }
+        self.into()
     }
 
     /// Whether a successful or unsuccessful end is the required one.

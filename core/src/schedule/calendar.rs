@@ -7,7 +7,7 @@
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
 use super::positions::BySetPositions;
-use super::search::{RemainingSearchSteps, SearchError, SearchResult};
+use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::times::TimesOfDay;
 
 /// Cost of counting the days of a period, in steps.
@@ -80,7 +80,7 @@ impl WallClockRule {
         } else {
             self.next_with_bysetpos(from, steps)
         }?;
-        if found <= self.end { Ok(found) } else { Err(SearchError::End) }
+        not_after(found, self.end)
     }
 
     fn next_without_bysetpos(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
@@ -173,7 +173,7 @@ impl WallClockRule {
         } else {
             self.nth_with_bysetpos(number, steps)
         }?;
-        if found <= self.end { Ok(found) } else { Err(SearchError::End) }
+        not_after(found, self.end)
     }
 
     /// Counts by days, because each day has the same times; skips the times before the start on the first day.

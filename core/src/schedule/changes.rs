@@ -1,9 +1,11 @@
 //! Clock changes (daylight saving time) that affect a schedule, for display.
 
-use super::rule::{LocalTimeRule, RuleSet};
+use super::civil::from_unix_seconds;
+use super::rule::RuleSet;
 use super::search::RemainingSearchSteps;
 use super::{
-    Recurrence, RecurrenceKind, RepeatedTimePolicy, SkippedTimePolicy, format_duration, to_unix_seconds, words,
+    DstPolicy, Recurrence, RecurrenceKind, RepeatedTimePolicy, SkippedTimePolicy, format_duration, to_unix_seconds,
+    words,
 };
 use crate::time::Timestamp;
 
@@ -42,7 +44,7 @@ impl Recurrence {
         let RecurrenceKind::Rules(set) = &self.kind else {
             return ClockBehavior::Untouched;
         };
-        match set.zone().next_change(to_unix_seconds(from)) {
+        match set.zone.next_change(to_unix_seconds(from)) {
             Some(change) if change < to_unix_seconds(to) => {
                 if set.wall_clock_rules().next().is_some() {
                     ClockBehavior::Wall
@@ -65,7 +67,7 @@ impl Recurrence {
         let mut at = to_unix_seconds(from.max(self.not_before));
         let mut found = Vec::new();
         for _ in 0..CHANGES_MAX {
-            match set.zone().next_change(at) {
+            match set.zone.next_change(at) {
                 Some(change) if change < to_unix_seconds(to) => at = change,
                 _ => break,
             }
@@ -77,15 +79,28 @@ impl Recurrence {
 
 /// Returns the effect of a clock change, if it has any.
 fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<ClockChange> {
-    let (before, after) = (set.zone().offset_at(change - 1), set.zone().offset_at(change));
+    let (before, after) = (set.zone.offset_at(change - 1), set.zone.offset_at(change));
     let gap = after > before;
     // The local times that are skipped or repeated.
     let (first, end) = (change + before.min(after), change + before.max(after));
-    let mut readings: Vec<i64> =
-        set.wall_clock_rules().flat_map(|wall| local_times_in_range(&wall, first, end)).collect();
+    let mut readings = Vec::new();
+    for (rule, instants) in set.wall_clock_rules() {
+        let steps = &mut RemainingSearchSteps::default();
+        let mut from = first;
+        // Find one more than are listed, to know whether to say "and more".
+        for _ in 0..=LISTED_TIMES_MAX {
+            let Ok(local) = rule.next_occurrence(from, steps) else { break };
+            let instant = set.zone.local_to_instant(local, DstPolicy::Shift);
+            if local >= end || instant.is_none_or(|at| !instants.contains(&at)) {
+                break;
+            }
+            readings.push(local);
+            from = local + 1;
+        }
+    }
     readings.sort_unstable();
     readings.dedup();
-    let runs_at = |reading: i64| set.zone().local_to_instant(reading, set.dst());
+    let runs_at = |reading: i64| set.zone.local_to_instant(reading, set.dst);
     readings.retain(|reading| !runs_at(*reading).is_some_and(|at| set.is_excluded(at)));
     let shown: Vec<String> = readings.iter().take(LISTED_TIMES_MAX).map(|at| words::format_time(*at)).collect();
     let (date, runs_at) = (words::format_date(*readings.first()?), runs_at(readings[0]));
@@ -97,7 +112,7 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
     let several = readings.len() > 1;
     let say = |one: &'static str, many: &'static str| if several { many } else { one };
     let text = if gap {
-        let runs = match set.dst().skipped_time_policy() {
+        let runs = match set.dst.skipped_time_policy() {
             SkippedTimePolicy::Shift => {
                 let then = if words::format_date(end) == date {
                     words::format_time(end)
@@ -113,9 +128,9 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
             SkippedTimePolicy::Skip => say("does not run", "do not run").to_owned(),
         };
         let exist = say("does not exist", "do not exist");
-        format!("{times} {exist} in {zone}; {runs} (dst={})", set.dst().as_str())
+        format!("{times} {exist} in {zone}; {runs} (dst={})", set.dst.as_str())
     } else {
-        let passes = match set.dst().repeated_time_policy() {
+        let passes = match set.dst.repeated_time_policy() {
             RepeatedTimePolicy::First => "the first time only",
             RepeatedTimePolicy::Second => "the second time only",
             RepeatedTimePolicy::Both => "both times",
@@ -123,20 +138,10 @@ fn describe_clock_change(set: &RuleSet, change: i64, zone: &str) -> Option<Clock
         let (happen, run) = (say("happens", "happen"), say("runs", "run"));
         format!("{times} {happen} twice in {zone}; {run} {passes}")
     };
-    let at = |second: i64| Timestamp::from_millis(second * 1000);
-    Some(ClockChange { at: at(change), gap, runs_at: runs_at.map(at), text: format!("{date}: {text}") })
-}
-
-/// Returns the first occurrences from local second `first` on and before `end`, at most one more than are shown.
-fn local_times_in_range(wall: &LocalTimeRule<'_>, first: i64, end: i64) -> Vec<i64> {
-    let steps = &mut RemainingSearchSteps::new(RemainingSearchSteps::PER_SEARCH_MAX);
-    let mut found = Vec::new();
-    let mut from = first;
-    while found.len() <= LISTED_TIMES_MAX
-        && let Some(reading) = wall.next(from, steps).filter(|reading| *reading < end)
-    {
-        found.push(reading);
-        from = reading + 1;
-    }
-    found
+    Some(ClockChange {
+        at: from_unix_seconds(change),
+        gap,
+        runs_at: runs_at.map(from_unix_seconds),
+        text: format!("{date}: {text}"),
+    })
 }

@@ -2,6 +2,8 @@
 //!
 //! A *day* is a number of days since 1970-01-01; a *local second* is a number of seconds since 1970-01-01T00:00:00 on a zone's local clock.
 
+use crate::time::Timestamp;
+
 /// Seconds in a day.
 pub(super) const DAY_S: i64 = 86_400;
 /// The last day of year 9999: searches end here.
@@ -59,20 +61,21 @@ pub(super) fn year_from_day(day: i64) -> i64 {
 
 /// Returns the month that contains a day, counted from January of year 0.
 pub(super) fn month_from_day(day: i64) -> i64 {
-    let year = year_from_day(day);
-    let (month, _) = month_and_day(is_leap(year), day - year_start(year));
+    let (year, month, _) = date_from_day(day);
     year * 12 + i64::from(month) - 1
 }
 
-/// Returns the month (1 to 12) and the day of the month (1 to 31) of a day of the year, counted from 0.
-pub(super) fn month_and_day(leap: bool, day_of_year: i64) -> (u8, u8) {
-    let starts = month_starts(leap);
+/// Returns the year, the month (1 to 12) and the day of the month (1 to 31) of a day.
+pub(super) fn date_from_day(day: i64) -> (i64, u8, u8) {
+    let year = year_from_day(day);
+    let day_of_year = day - year_start(year);
+    let starts = month_starts(is_leap(year));
     let mut month = 12;
     while i64::from(starts[month - 1]) > day_of_year {
         month -= 1;
     }
     // At most 12 and 31.
-    (month as u8, (day_of_year - i64::from(starts[month - 1]) + 1) as u8)
+    (year, month as u8, (day_of_year - i64::from(starts[month - 1]) + 1) as u8)
 }
 
 /// Returns the day of a date, or `None` if the date does not exist or is outside of years 1 to 9999.
@@ -100,6 +103,16 @@ pub(super) fn easter(year: i64) -> i64 {
     year_start(year) + i64::from(starts[2]) + from_march + 27
 }
 
+/// Returns the whole seconds since the epoch, rounded down.
+pub fn to_unix_seconds(at: Timestamp) -> i64 {
+    at.as_millis().div_euclid(1000)
+}
+
+/// Returns the instant that is this many seconds after the epoch.
+pub fn from_unix_seconds(seconds: i64) -> Timestamp {
+    Timestamp::from_millis(seconds.saturating_mul(1000))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -113,7 +126,7 @@ mod tests {
             let year = year_from_day(day);
             assert_eq!(year, i64::from(date.year()), "{date}");
             assert_eq!(u32::from(weekday_from_day(day)), date.weekday().num_days_from_monday(), "{date}");
-            let (month, dom) = month_and_day(is_leap(year), day - year_start(year));
+            let (_, month, dom) = date_from_day(day);
             assert_eq!((u32::from(month), u32::from(dom)), (date.month(), date.day()), "{date}");
             assert_eq!(day_from_date(year, month, dom), Some(day));
             assert_eq!(month_from_day(day), year * 12 + i64::from(month) - 1);

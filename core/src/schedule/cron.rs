@@ -3,7 +3,7 @@
 use super::civil;
 use super::days::{DaySet, SelectedDays, YearKind, Years};
 use super::duration::parse_duration;
-use super::error::{ScheduleError, truncate_for_message};
+use super::error::{ScheduleError, check_size, truncate_for_message};
 use super::times::{ALL_HOURS, TimesOfDay};
 use crate::hash::{Fnv, splitmix64_finalize};
 
@@ -12,16 +12,17 @@ const EXPR_BYTES_MAX: usize = 4096;
 /// Expressions in one text: each search evaluates all of them.
 const EXPRS_MAX: usize = 16;
 
-/// The `@` words, and the fields they stand for.
-const ALIASES: [(&str, &str); 7] = [
-    ("@yearly", "0 0 1 1 *"),
-    ("@annually", "0 0 1 1 *"),
-    ("@monthly", "0 0 1 * *"),
-    ("@weekly", "0 0 * * 0"),
-    ("@daily", "0 0 * * *"),
-    ("@midnight", "0 0 * * *"),
-    ("@hourly", "0 * * * *"),
-];
+/// Returns the five fields that an `@` word such as `@daily` stands for. Any other string is returned unchanged.
+pub fn expand_cron_macro(text: &str) -> &str {
+    match text {
+        "@yearly" | "@annually" => "0 0 1 1 *",
+        "@monthly" => "0 0 1 * *",
+        "@weekly" => "0 0 * * 0",
+        "@daily" | "@midnight" => "0 0 * * *",
+        "@hourly" => "0 * * * *",
+        _ => text,
+    }
+}
 
 /// A parsed cron expression.
 #[derive(Clone, Debug)]
@@ -52,14 +53,8 @@ impl Cron {
     ///
     /// When an expression is malformed, or no year has a matching day.
     pub(super) fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
-        let check = |what, size: usize, most: usize| match size {
-            size if size > most => {
-                Err(ScheduleError::TooBig { form: "cron", what, size: size as u64, most: most as u64 })
-            }
-            _ => Ok(()),
-        };
-        check("the length of the expression in bytes", text.len(), EXPR_BYTES_MAX)?;
-        check("the number of expressions", text.split(';').count(), EXPRS_MAX)?;
+        check_size("cron", "the length of the expression in bytes", text.len(), EXPR_BYTES_MAX)?;
+        check_size("cron", "the number of expressions", text.split(';').count(), EXPRS_MAX)?;
         let lower = text.trim().to_ascii_lowercase();
         if let Some(duration) = lower.strip_prefix("@every") {
             return parse_duration(duration).map(Cron::Every).map_err(|_| {
@@ -75,44 +70,27 @@ impl ExpressionFields {
     /// Parses a single expression.
     fn parse(text: &str, key: &str) -> Result<Self, ScheduleError> {
         let lower = text.trim().to_ascii_lowercase();
-        if lower.starts_with('@') {
-            return Self::parse_alias(&lower, text, key);
+        let expanded = expand_cron_macro(&lower);
+        if expanded.starts_with('@') {
+            let expected = "one of @yearly, @annually, @monthly, @weekly, @daily, @midnight, @hourly, @every DURATION";
+            return Err(ScheduleError::invalid("cron", "word", text, expected));
         }
-        let fields: Vec<&str> = lower.split_ascii_whitespace().collect();
-        match fields[..] {
-            [minute, hour, day, month, weekday] => {
-                Self::parse_fields(["0", minute, hour, day, month, weekday], "*", text, key)
-            }
-            [second, minute, hour, day, month, weekday] => {
-                Self::parse_fields([second, minute, hour, day, month, weekday], "*", text, key)
-            }
-            [second, minute, hour, day, month, weekday, year] => {
-                Self::parse_fields([second, minute, hour, day, month, weekday], year, text, key)
-            }
-            _ => Err(ScheduleError::invalid(
+        let mut fields: Vec<&str> = expanded.split_ascii_whitespace().collect();
+        if fields.len() == 5 {
+            fields.insert(0, "0");
+        }
+        if fields.len() == 6 {
+            fields.push("*");
+        }
+        let [second, minute, hour, day, month, weekday, year] = fields[..] else {
+            return Err(ScheduleError::invalid(
                 "cron",
                 format!("expression of {} fields", fields.len()),
                 text,
                 "five fields (minute hour day month weekday), six (second first) or seven (year last), for example \
                  \"30 9 * * MON-FRI\"",
-            )),
-        }
-    }
-
-    fn parse_alias(word: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
-        match ALIASES.iter().find(|(name, _)| *name == word) {
-            Some((_, fields)) => Self::parse(fields, key),
-            None => Err(ScheduleError::invalid(
-                "cron",
-                "word",
-                text,
-                "one of @yearly, @annually, @monthly, @weekly, @daily, @midnight, @hourly, @every DURATION",
-            )),
-        }
-    }
-
-    fn parse_fields(fields: [&str; 6], year: &str, text: &str, key: &str) -> Result<Self, ScheduleError> {
-        let [second, minute, hour, day, month, weekday] = fields;
+            ));
+        };
         let hours = TIME_FIELDS[2].parse(hour, key)?;
         let times = TimesOfDay {
             // Field HOUR reads at most 24 bits.
@@ -153,7 +131,9 @@ struct Field {
     example: &'static str,
 }
 
-const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
+/// Names of the months in a cron expression.
+pub const CRON_MONTH_NAMES: [&str; 12] =
+    ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 const WEEKDAYS: [&str; 8] = ["sun", "mon", "tue", "wed", "thu", "fri", "sat", "sun"];
 
 const TIME_FIELDS: [Field; 3] = [
@@ -170,8 +150,14 @@ const MONTH_DAY: Field = Field {
     names: &[],
     example: "1 to 31, L, L-3, LW, L-3W or 15W, for example 1,15",
 };
-const MONTH: Field =
-    Field { name: "month", least: 1, most: 12, hash_most: 12, names: &MONTHS, example: "1 to 12 or JAN to DEC" };
+const MONTH: Field = Field {
+    name: "month",
+    least: 1,
+    most: 12,
+    hash_most: 12,
+    names: &CRON_MONTH_NAMES,
+    example: "1 to 12 or JAN to DEC",
+};
 const WEEKDAY: Field = Field {
     name: "weekday",
     least: 0,
@@ -228,10 +214,10 @@ impl Field {
             (only, if step.is_some() { most.max(only) } else { only })
         };
         let bits = if first <= last {
-            range_with_step_to_bitmask(first, last, step.unwrap_or(1))
+            range_bits(first, last, step.unwrap_or(1))
         } else if self.most == 7 && step.is_none() {
             // A range such as FRI-MON continues over the end of the week.
-            range_with_step_to_bitmask(first, 6, 1) | range_with_step_to_bitmask(0, last, 1)
+            range_bits(first, 6, 1) | range_bits(0, last, 1)
         } else {
             return Err(bad());
         };
@@ -251,10 +237,9 @@ impl Field {
         let hash = |among: u8| (stable_hash(key, self.name) % u64::from(among)) as u8;
         Some(match step {
             None => FieldValues { bits: 1 << (first + hash(size)), stepped: false },
-            Some(step) => FieldValues {
-                bits: range_with_step_to_bitmask(first + hash(step.min(size)), last, step),
-                stepped: bounds.is_empty(),
-            },
+            Some(step) => {
+                FieldValues { bits: range_bits(first + hash(step.min(size)), last, step), stepped: bounds.is_empty() }
+            }
         })
     }
 
@@ -305,7 +290,8 @@ fn parse_small_number(text: &str) -> Option<u8> {
     ((1..=2).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_digit())).then(|| text.parse().ok()).flatten()
 }
 
-fn range_with_step_to_bitmask(first: u8, last: u8, step: u8) -> u64 {
+/// Returns a mask with every `step`th bit from `first` to `last`, which is at most 63.
+pub fn range_bits(first: u8, last: u8, step: u8) -> u64 {
     (first..=last).step_by(usize::from(step)).fold(0, |bits, n| bits | 1 << n)
 }
 

@@ -4,16 +4,14 @@
 //! the year before. All kinds are computed when the rule is compiled, so that a search only reads bits.
 
 use super::civil::{self, DAY_S};
-use super::search::{RemainingSearchSteps, SearchError, SearchResult};
+use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
+use super::times::nth_bit;
 
 /// A set of days of one year; day 0 is 1 January.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) struct DaySet([u64; 6]);
 
 impl DaySet {
-    /// All days of a leap year.
-    pub(super) const ALL: Self = Self([u64::MAX, u64::MAX, u64::MAX, u64::MAX, u64::MAX, (1 << 46) - 1]);
-
     /// Adds a day; ignores days outside of the year.
     pub(super) fn insert(&mut self, day: i64) {
         if (0..366).contains(&day) {
@@ -50,14 +48,13 @@ impl DaySet {
         let mut left = number;
         for (word, bits) in self.0.iter().enumerate() {
             let start = word as i64 * 64;
-            let mut bits = match from - start {
+            let bits = match from - start {
                 skipped if skipped >= 64 => continue,
                 skipped => bits & (u64::MAX << skipped.max(0)),
             };
             let count = u64::from(bits.count_ones());
             if left < count {
-                (0..left).for_each(|_| bits &= bits - 1);
-                return Some(start + i64::from(bits.trailing_zeros()));
+                return Some(start + i64::from(nth_bit(bits, left)));
             }
             left -= count;
         }
@@ -91,6 +88,14 @@ impl DaySet {
             n => (1 << n) - 1,
         };
         (0..6).map(|i| (self.0[i as usize] & below(to, i) & !below(from, i)).count_ones()).sum()
+    }
+}
+
+impl FromIterator<i64> for DaySet {
+    fn from_iter<I: IntoIterator<Item = i64>>(days: I) -> Self {
+        let mut set = Self::default();
+        days.into_iter().for_each(|day| set.insert(day));
+        set
     }
 }
 
@@ -182,10 +187,6 @@ pub(super) struct SelectedDaysOfYear {
 }
 
 impl SelectedDaysOfYear {
-    fn contains(&self, day: i64) -> bool {
-        self.days.contains(day - self.start)
-    }
-
     /// Counts the selected days of the year in `from..to`.
     fn count(&self, from: i64, to: i64) -> u64 {
         u64::from(self.days.count((from - self.start).clamp(0, 366), (to - self.start).clamp(0, 366)))
@@ -201,9 +202,8 @@ impl SelectedDays {
             let kind = YearKind::from_index(index);
             *days = of_kind(kind);
             if !kind.leap {
-                let mut year = DaySet::ALL;
-                year.0[5] &= !(1 << 45);
-                *days = days.intersection(year);
+                // Removes day 365, which only a leap year has.
+                days.0[5] &= !(1 << 45);
             }
         }
         Self { kinds, years: None, easter }
@@ -289,7 +289,8 @@ impl SelectedDays {
 
     /// Whether a day is selected.
     pub(super) fn contains(&self, day: i64) -> bool {
-        self.year_at(day).contains(day)
+        let year = self.year_at(day);
+        year.days.contains(day - year.start)
     }
 
     /// Returns the first selected day in `day..=last`.
@@ -319,7 +320,7 @@ impl SelectedDays {
         loop {
             if let Some(found) = year.days.first_day_from(from) {
                 let found = year.start + found;
-                return if found <= last { Ok(found) } else { Err(SearchError::End) };
+                return not_after(found, last);
             }
             *year = self.year_after(year);
             from = 0;
@@ -388,10 +389,10 @@ mod tests {
 
     #[test]
     fn all_days_follow_the_length_of_the_year() {
-        let all = SelectedDays::new(|_| DaySet::ALL, Vec::new());
+        let all = SelectedDays::new(|_| (0..366).collect(), Vec::new());
         assert!(all.contains_every_day());
         assert_eq!(all.count(civil::year_start(2023), civil::year_start(2027)), 365 + 366 + 365 + 365);
-        let easter = SelectedDays::new(|_| DaySet::ALL, vec![0, 1]);
+        let easter = SelectedDays::new(|_| (0..366).collect(), vec![0, 1]);
         assert!(!easter.contains_every_day() && !easter.is_empty());
         assert_eq!(easter.count(civil::year_start(2023), civil::year_start(2027)), 8);
     }

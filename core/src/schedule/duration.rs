@@ -53,9 +53,7 @@ fn parse_iso(text: &str) -> Option<u64> {
     if date.is_empty() && time.is_empty() {
         return None;
     }
-    let days = if date.is_empty() { 0 } else { parse_units(date, &UNITS[..2])? };
-    let rest = if time.is_empty() { 0 } else { parse_units(time, &UNITS[2..5])? };
-    days.checked_add(rest)
+    parse_units(date, &UNITS[..2])?.checked_add(parse_units(time, &UNITS[2..5])?)
 }
 
 /// Parses numbers with units in descending order, such as `1h30m`.

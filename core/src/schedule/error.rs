@@ -82,10 +82,7 @@ const QUOTED_CHARS_MAX: usize = 60;
 
 /// Returns `text`, shortened for use in a message.
 pub(crate) fn truncate_for_message(text: &str) -> String {
-    match text.char_indices().nth(QUOTED_CHARS_MAX) {
-        Some((cut, _)) => format!("{}…", &text[..cut]),
-        None => text.to_owned(),
-    }
+    crate::text::shortened_to(text, QUOTED_CHARS_MAX)
 }
 
 impl ScheduleError {
@@ -98,4 +95,17 @@ impl ScheduleError {
     ) -> Self {
         Self::Invalid { form, part: part.into(), value: truncate_for_message(value), expected: expected.into() }
     }
+}
+
+/// Rejects a size above `most`.
+pub(super) fn check_size(
+    form: &'static str,
+    what: &'static str,
+    size: usize,
+    most: usize,
+) -> Result<(), ScheduleError> {
+    if size > most {
+        return Err(ScheduleError::TooBig { form, what, size: size as u64, most: most as u64 });
+    }
+    Ok(())
 }

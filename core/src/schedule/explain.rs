@@ -4,13 +4,13 @@
 //! text is always accurate.
 
 use super::bounds::RequiredOutcome;
-use super::civil::{self, DAY_S};
+use super::civil::{self, DAY_S, from_unix_seconds};
 use super::cron::{Cron, DayRule, ExpressionFields};
 use super::error::ScheduleError;
 use super::parts::{RruleParts, Until};
 use super::short_months::{EVERY_MONTH, skipped_period_name};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};
-use super::words::{self, format_interval, format_list, format_ordinal, format_unit_values};
+use super::words::{self, format_instant, format_interval, format_list, format_ordinal, format_unit_values};
 use super::zone::Zone;
 use super::{Recurrence, Schedule, Zones, format_duration, to_unix_seconds};
 use crate::time::Timestamp;
@@ -35,23 +35,18 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
         Schedule::At(at) => format!("once, at {}", format_instant(*at)),
         Schedule::In { delay_ms } => format!("once, {} after it is accepted", format_duration(*delay_ms)),
         Schedule::Manual => "only when triggered".to_owned(),
-        Schedule::After { parents, on, each: true } => {
+        Schedule::After { parents, on, each } => {
             let parents: Vec<String> = parents.iter().map(|parent| format!("task {parent}")).collect();
-            let how = match on {
-                RequiredOutcome::Success => "that succeeds",
-                RequiredOutcome::Failure => "that fails",
-                RequiredOutcome::Any => "",
+            let (each_run, all_tasks) = match on {
+                RequiredOutcome::Success => ("that succeeds", "have succeeded"),
+                RequiredOutcome::Failure => ("that fails", "have failed"),
+                RequiredOutcome::Any => ("", "have ended"),
             };
-            format!("after each run of {} {how}", format_list(&parents, "or")).trim_end().to_owned()
-        }
-        Schedule::After { parents, on, each: false } => {
-            let parents: Vec<String> = parents.iter().map(|parent| format!("task {parent}")).collect();
-            let how = match on {
-                RequiredOutcome::Success => "have succeeded",
-                RequiredOutcome::Failure => "have failed",
-                RequiredOutcome::Any => "have ended",
-            };
-            format!("once, when all of these {how}: {}", parents.join(", "))
+            if *each {
+                format!("after each run of {} {each_run}", format_list(&parents, "or")).trim_end().to_owned()
+            } else {
+                format!("once, when all of these {all_tasks}: {}", parents.join(", "))
+            }
         }
         Schedule::Before { event, before_ms } => {
             format!("once, {} before {}", format_duration(*before_ms), format_instant(*event))
@@ -65,9 +60,7 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
             }
         },
         Schedule::Rrule { rules, dtstart, rdates, exdates, zone: name, .. } => {
-            let zone = Zone::find(name, zones)?;
-            let start = to_unix_seconds(*dtstart);
-            let local = start + zone.offset_at(start);
+            let local = Zone::find(name, zones)?.to_local(to_unix_seconds(*dtstart));
             let each: Result<Vec<String>, ScheduleError> =
                 rules.iter().map(|rule| Ok(describe_rrule(&RruleParts::parse(rule)?, local, *dtstart))).collect();
             let mut text = each?.join("; and ");
@@ -81,7 +74,7 @@ pub fn explain(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result
 /// Describes a cron expression.
 fn describe_cron(fields: &ExpressionFields) -> String {
     let ExpressionFields { rule, times, .. } = fields;
-    let when = words::format_times(times.hours, times.minutes, times.seconds);
+    let when = words::format_times(*times);
     let (days, months) = describe_cron_days(rule);
     let daily = if days.is_empty() && when.starts_with("at") { "every day " } else { "" };
     let years = rule.years.map_or_else(String::new, |years| {
@@ -95,11 +88,6 @@ fn describe_cron(fields: &ExpressionFields) -> String {
         }
     });
     format!("{daily}{when}{days}{months}{years}")
-}
-
-/// Formats an instant, without milliseconds if they are 0.
-fn format_instant(at: Timestamp) -> String {
-    at.to_string().replace(".000Z", "Z")
 }
 
 fn describe_interval(every_ms: u64, anchor: Timestamp) -> String {
@@ -216,7 +204,7 @@ fn describe_rrule(parts: &RruleParts, local: i64, dtstart: Timestamp) -> String 
     }
     match parts.until {
         Some(Until::Instant(at)) => {
-            text.push_str(&format!(", until {}", format_instant(Timestamp::from_millis(at * 1000))));
+            text.push_str(&format!(", until {}", format_instant(from_unix_seconds(at))));
         }
         Some(Until::Local(at)) => {
             text.push_str(&format!(", until {} {} local time", words::format_date(at), words::format_time(at)));
@@ -240,14 +228,7 @@ fn unit_name(freq: Frequency) -> &'static str {
 
 /// Describes the frequency and the times of a wall-clock rule.
 fn describe_wall_clock_frequency(parts: &RruleParts, local: i64) -> String {
-    let second = local.rem_euclid(DAY_S);
-    let or_start = |mask: u64, value: i64| if mask != 0 { mask } else { 1 << value };
-    let times = words::format_times(
-        // The mask has 24 bits.
-        or_start(u64::from(parts.hours), second / 3600) as u32,
-        or_start(parts.minutes, second / 60 % 60),
-        or_start(parts.seconds, second % 60),
-    );
+    let times = words::format_times(parts.times_of_day(local));
     let comma = if times.starts_with("every") { "," } else { "" };
     format!("{}{comma} {times}", format_interval(parts.interval, unit_name(parts.freq)))
 }
@@ -257,24 +238,17 @@ fn describe_absolute_frequency(parts: &RruleParts) -> (String, bool) {
     let mut text = format_interval(parts.interval, unit_name(parts.freq));
     let (minutes, seconds) = (parts.minutes != 0, parts.seconds != 0);
     let at = |unit: &str, mask: u64| format_unit_values(unit, mask);
-    let implied = match parts.freq {
-        Frequency::Hourly => {
-            let given = [(minutes, "minute", parts.minutes), (seconds, "second", parts.seconds)];
-            let given: Vec<String> =
-                given.iter().filter(|(given, ..)| *given).map(|(_, unit, mask)| at(unit, *mask)).collect();
-            if !given.is_empty() {
-                text.push_str(&format!(" at {}", given.join(", ")));
-            }
-            !minutes || !seconds
-        }
-        Frequency::Minutely => {
-            if seconds {
-                text.push_str(&format!(" at {}", at("second", parts.seconds)));
-            }
-            !seconds
-        }
-        _ => false,
+    // Parts that are finer than the frequency say when the rule occurs in each period.
+    let finer: &[_] = match parts.freq {
+        Frequency::Hourly => &[("minute", parts.minutes), ("second", parts.seconds)],
+        Frequency::Minutely => &[("second", parts.seconds)],
+        _ => &[],
     };
+    let given: Vec<String> = finer.iter().filter(|(_, mask)| *mask != 0).map(|(unit, mask)| at(unit, *mask)).collect();
+    if !given.is_empty() {
+        text.push_str(&format!(" at {}", given.join(", ")));
+    }
+    let implied = given.len() < finer.len();
     if parts.freq == Frequency::Secondly && seconds && parts.seconds != ALL_MINUTES_OR_SECONDS {
         text.push_str(&format!(", only at {}", at("second", parts.seconds)));
     }
@@ -319,12 +293,11 @@ fn describe_day_filters(parts: &RruleParts, local: i64) -> Vec<String> {
         let days: Vec<String> = parts.easter.iter().map(|offset| describe_easter_offset(*offset)).collect();
         filters.push(format!("on {}", format_list(&days, "and")));
     }
-    if filters.is_empty() {
-        filters.extend(describe_implied_day(parts, local));
+    if filters.is_empty()
+        && let Some(implied) = describe_implied_day(parts, local)
+    {
+        filters.push(implied);
     } else if parts.months != 0 {
-        filters.push(format!("in {}", words::format_months(parts.months)));
-    }
-    if filters.is_empty() && parts.months != 0 {
         filters.push(format!("in {}", words::format_months(parts.months)));
     }
     filters
@@ -362,8 +335,7 @@ fn describe_easter_offset(offset: i16) -> String {
 /// Describes the day that a rule without day parts takes from its start.
 fn describe_implied_day(parts: &RruleParts, local: i64) -> Option<String> {
     let day = local.div_euclid(DAY_S);
-    let year = civil::year_from_day(day);
-    let (month, month_day) = civil::month_and_day(civil::is_leap(year), day - civil::year_start(year));
+    let (_, month, month_day) = civil::date_from_day(day);
     let months = match parts.months {
         0 => String::new(),
         some => format!(" in {}", words::format_months(some)),

@@ -30,21 +30,24 @@ mod zone;
 
 pub use bounds::{Bounds, ClosedTimePolicy, Jitter, RequiredOutcome};
 pub use changes::{ClockBehavior, ClockChange};
+pub use civil::{from_unix_seconds, to_unix_seconds};
 pub(crate) use closed::merge_intervals;
 pub use closed::{Calendars, ClosedTimes, Interval};
+pub use cron::{CRON_MONTH_NAMES, expand_cron_macro, range_bits};
 pub use dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 pub use duration::{format_approx_duration, format_duration, parse_duration};
 pub use error::ScheduleError;
 pub use explain::explain;
 pub use short_months::describe_skipped_months;
 pub use within::{DECISION_STEPS_MAX, Occurrences};
+pub use words::{bit_ranges, format_instant};
 pub use zone::{Zones, day_bounds};
 
 use crate::hash::splitmix64_finalize;
 use crate::ids::TaskRef;
 use crate::time::Timestamp;
 use cron::Cron;
-use open_days::OpenDayPolicy;
+use error::check_size;
 use rule::{Rule, RuleSet};
 use search::{RemainingSearchSteps, SearchError};
 use serde::{Deserialize, Serialize};
@@ -159,8 +162,8 @@ pub struct Recurrence {
     until: Timestamp,
     jitter: Option<Jitter>,
     on_closed: ClosedTimePolicy,
-    /// Moves occurrences to open days; `None` without calendars.
-    open_days: Option<OpenDayPolicy>,
+    /// The calendars whose closed days move occurrences; `None` if no occurrence moves.
+    calendars: Option<Arc<Calendars>>,
 }
 
 #[derive(Clone, Debug)]
@@ -222,7 +225,7 @@ impl Recurrence {
             until: Timestamp::MAX,
             jitter: None,
             on_closed: ClosedTimePolicy::Skip,
-            open_days: None,
+            calendars: None,
         })
     }
 
@@ -233,15 +236,8 @@ impl Recurrence {
             self.not_before = bounds.not_before.unwrap_or(self.not_before);
             self.jitter = bounds.jitter;
             self.on_closed = bounds.on_closed;
-            self = self.with_end(bounds.until.unwrap_or(Timestamp::MAX));
+            self.until = self.until.min(bounds.until.unwrap_or(Timestamp::MAX));
         }
-        self
-    }
-
-    /// Drops occurrences after `until`.
-    #[must_use]
-    pub fn with_end(mut self, until: Timestamp) -> Self {
-        self.until = self.until.min(until);
         self
     }
 
@@ -293,7 +289,7 @@ impl Recurrence {
 
     /// Returns the first occurrence strictly after `after`, before jitter and calendars.
     fn next_unadjusted_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
-        let Some(steps) = budget.steps_for_next_search() else {
+        let Some(mut steps) = budget.steps_for_next_search() else {
             return NextOccurrence::GaveUp { searched_until: after };
         };
         let granted = steps.remaining();
@@ -306,7 +302,6 @@ impl Recurrence {
                 next_multiple(*every_ms, *anchor, after)
             }
             RecurrenceKind::Rules(set) => {
-                let mut steps = steps;
                 let next = next_rule_set_occurrence(set, after, &mut steps);
                 budget.spend(granted, steps.remaining());
                 next
@@ -333,8 +328,8 @@ impl Recurrence {
     /// Moves occurrences on closed days to open ones, if the task's bounds ask for it.
     #[must_use]
     pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
-        self.open_days = (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty())
-            .then(|| OpenDayPolicy { on_closed: self.on_closed, calendars: Arc::new(calendars.clone()) });
+        self.calendars =
+            (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty()).then(|| Arc::new(calendars.clone()));
         self
     }
 
@@ -345,16 +340,9 @@ impl Recurrence {
 
     /// Counts the occurrences at or after `from` and before `to`, stopping at `most`.
     pub fn count_in(&self, from: Timestamp, to: Timestamp, most: u64) -> u64 {
-        let mut found = 0;
-        let mut next = self.next_after(from.plus_millis(-1));
-        while let NextOccurrence::At(at) = next {
-            if found == most || at >= to {
-                break;
-            }
-            found += 1;
-            next = self.next_after(at);
-        }
-        found
+        let occurrences =
+            std::iter::successors(self.next_after(from.plus_millis(-1)).at(), |at| self.next_after(*at).at());
+        (0..most).zip(occurrences).take_while(|(_, at)| *at < to).count() as u64
     }
 
     /// Returns the last occurrence at or after `from` and before `to`. Costs about forty searches.
@@ -398,35 +386,24 @@ fn compile_rules(
             expected: "at least one, for example FREQ=DAILY;BYHOUR=9;BYMINUTE=0;BYSECOND=0",
         });
     }
-    check_size("the number of rules", rules.len(), RULES_MAX)?;
+    check_size("rrule", "the number of rules", rules.len(), RULES_MAX)?;
     rules.iter().map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst)).collect()
 }
 
 /// Returns the dates in whole seconds, the resolution of iCalendar.
 fn dates_to_seconds(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>, ScheduleError> {
-    check_size(part, dates.len(), DATES_MAX)?;
+    check_size("rrule", part, dates.len(), DATES_MAX)?;
     Ok(dates.iter().map(|date| to_unix_seconds(*date)).collect())
-}
-
-fn check_size(what: &'static str, size: usize, most: usize) -> Result<(), ScheduleError> {
-    if size > most {
-        return Err(ScheduleError::TooBig { form: "rrule", what, size: size as u64, most: most as u64 });
-    }
-    Ok(())
-}
-
-/// Returns whole seconds since the epoch.
-fn to_unix_seconds(at: Timestamp) -> i64 {
-    at.as_millis().div_euclid(1000)
 }
 
 /// Returns the first occurrence of a rule set after `after`.
 fn next_rule_set_occurrence(set: &RuleSet, after: Timestamp, steps: &mut RemainingSearchSteps) -> NextOccurrence {
-    let at = |second: i64| Timestamp::from_millis(second.saturating_mul(1000));
     match set.next(to_unix_seconds(after) + 1, steps) {
-        Ok(second) => NextOccurrence::At(at(second)),
+        Ok(second) => NextOccurrence::At(from_unix_seconds(second)),
         Err(SearchError::End) => NextOccurrence::Exhausted,
-        Err(SearchError::Budget { until }) => NextOccurrence::GaveUp { searched_until: at(until).max(after) },
+        Err(SearchError::Budget { until }) => {
+            NextOccurrence::GaveUp { searched_until: from_unix_seconds(until).max(after) }
+        }
     }
 }
 
@@ -504,11 +481,8 @@ impl fmt::Display for Schedule {
                 write_zone(f, zone, *dst)
             }
             Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
-                f.write_str("rrule ")?;
-                for (i, rule) in rules.iter().enumerate() {
-                    write!(f, "{}{}", if i == 0 { "" } else { " + " }, rule.trim().trim_start_matches("RRULE:"))?;
-                }
-                write!(f, " from {dtstart}")?;
+                let rules: Vec<_> = rules.iter().map(|rule| rule.trim().trim_start_matches("RRULE:")).collect();
+                write!(f, "rrule {} from {dtstart}", rules.join(" + "))?;
                 if !rdates.is_empty() {
                     write!(f, " +{} dates", rdates.len())?;
                 }
@@ -520,10 +494,8 @@ impl fmt::Display for Schedule {
             Schedule::Manual => f.write_str("manual"),
             Schedule::After { parents, on, each } => {
                 f.write_str(if *each { "after each " } else { "after " })?;
-                for (i, parent) in parents.iter().enumerate() {
-                    write!(f, "{}{parent}", if i == 0 { "" } else { "," })?;
-                }
-                write!(f, " on {}", on.as_str())
+                let parents: Vec<_> = parents.iter().map(TaskRef::to_string).collect();
+                write!(f, "{} on {}", parents.join(","), on.as_str())
             }
             Schedule::Before { event, before_ms } => write!(f, "{} before {event}", format_duration(*before_ms)),
         }

@@ -5,32 +5,24 @@
 //! past an instant is the next one.
 
 use super::bounds::ClosedTimePolicy;
-use super::civil::DAY_S;
+use super::civil::{DAY_S, from_unix_seconds};
 use super::closed::Calendars;
 use super::within::SearchStepBudget;
 use super::zone::Zone;
 use super::{DstPolicy, NextOccurrence, Recurrence, RecurrenceKind, to_unix_seconds};
 use crate::time::Timestamp;
-use std::sync::Arc;
 
 /// Largest distance of a move, in days. Without an open day in this range, the occurrence stays and is skipped.
 const MOVE_DAYS_MAX: i64 = 366;
 
-/// How occurrences move to open days.
-#[derive(Clone, Debug)]
-pub(super) struct OpenDayPolicy {
-    pub(super) on_closed: ClosedTimePolicy,
-    pub(super) calendars: Arc<Calendars>,
-}
-
 impl Recurrence {
     /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
     pub(super) fn next_on_open_day_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
-        let (Some(open_days), RecurrenceKind::Rules(set)) = (&self.open_days, &self.kind) else {
+        let (Some(calendars), RecurrenceKind::Rules(set)) = (&self.calendars, &self.kind) else {
             return self.next_unadjusted_after(after, budget);
         };
-        let days = OpenDayFinder { zone: set.zone(), dst: set.dst(), calendars: &open_days.calendars };
-        let is_before = open_days.on_closed == ClosedTimePolicy::Before;
+        let days = OpenDayFinder { zone: &set.zone, dst: set.dst, calendars };
+        let is_before = self.on_closed == ClosedTimePolicy::Before;
         // Occurrences that move back start after `after`. Those that move forward can start before the closed days around `after`.
         let mut from = if is_before { after } else { days.search_start(after) };
         loop {
@@ -50,10 +42,7 @@ impl Recurrence {
             return Some("requires occurrences at a time of day, not an interval");
         };
         let budget = SearchStepBudget::for_single_query();
-        let day = |at: Timestamp| {
-            let second = to_unix_seconds(at);
-            (second + set.zone().offset_at(second)).div_euclid(DAY_S)
-        };
+        let day = |at: Timestamp| set.zone.to_local(to_unix_seconds(at)).div_euclid(DAY_S);
         let mut next = self.next_unadjusted_after(from, &budget);
         let mut last = None;
         // Enough for two weeks, to cover rules that differ by weekday.
@@ -82,11 +71,10 @@ impl OpenDayFinder<'_> {
         if self.calendars.closed_interval_at(at).is_none() {
             return at;
         }
-        let second = to_unix_seconds(at);
-        let local = second + self.zone.offset_at(second);
+        let local = self.zone.to_local(to_unix_seconds(at));
         let others = (1..=MOVE_DAYS_MAX).filter_map(|days| {
             let instant = self.zone.local_to_instant(local + direction * days * DAY_S, self.dst)?;
-            Some(Timestamp::from_millis(instant.saturating_mul(1000)))
+            Some(from_unix_seconds(instant))
         });
         let mut open = others.filter(|at| self.calendars.closed_interval_at(*at).is_none());
         open.next().unwrap_or(at)

@@ -4,7 +4,8 @@
 //! allow: no INTERVAL above 65535, and one BYEASTER only.
 
 use super::civil::{self, DAY_S};
-use super::error::ScheduleError;
+use super::error::{ScheduleError, check_size};
+use super::times::TimesOfDay;
 use rrule::{Frequency, NWeekday};
 
 /// Longest text of one rule in bytes: enough for complete lists in most parts.
@@ -62,14 +63,7 @@ impl RruleParts {
     ///
     /// When a part is unknown, duplicate, malformed or out of range, or when parts exclude each other.
     pub(super) fn parse(text: &str) -> Result<Self, ScheduleError> {
-        if text.len() > RULE_BYTES_MAX {
-            return Err(ScheduleError::TooBig {
-                form: "rrule",
-                what: "the length of a rule in bytes",
-                size: text.len() as u64,
-                most: RULE_BYTES_MAX as u64,
-            });
-        }
+        check_size("rrule", "the length of a rule in bytes", text.len(), RULE_BYTES_MAX)?;
         let upper = text.trim().to_ascii_uppercase();
         let body = upper.strip_prefix("RRULE:").unwrap_or(&upper).trim_end_matches(';');
         let mut pairs: Vec<(&str, &str)> = Vec::new();
@@ -94,7 +88,10 @@ impl RruleParts {
         for (name, value) in pairs {
             parts.set(name, value)?;
         }
-        parts.check()
+        if parts.count.is_some() && parts.until.is_some() {
+            return Err(contradiction_error("COUNT and UNTIL exclude each other".to_owned(), "give one of them"));
+        }
+        Ok(parts)
     }
 
     /// Returns a rule that has only FREQ.
@@ -181,11 +178,43 @@ impl RruleParts {
         Ok(())
     }
 
-    fn check(self) -> Result<Self, ScheduleError> {
-        if self.count.is_some() && self.until.is_some() {
-            return Err(contradiction_error("COUNT and UNTIL exclude each other".to_owned(), "give one of them"));
+    /// Whether the rule selects days by anything other than a positive BYMONTHDAY.
+    pub(super) fn has_other_day_parts(&self) -> bool {
+        self.month_days_back != 0
+            || self.weekdays != 0
+            || !self.nth_weekdays.is_empty()
+            || !self.year_days.is_empty()
+            || !self.week_numbers.is_empty()
+            || !self.easter.is_empty()
+    }
+
+    /// If the rule selects no days, takes the day from its start, like python-dateutil. `local` is the local second of the start.
+    pub(super) fn fill_in_days(&mut self, local: i64) {
+        if self.month_days != 0 || self.has_other_day_parts() {
+            return;
         }
-        Ok(self)
+        let day = local.div_euclid(DAY_S);
+        let (_, month, month_day) = civil::date_from_day(day);
+        if self.freq == Frequency::Yearly && self.months == 0 {
+            self.months = 1 << month;
+        }
+        match self.freq {
+            Frequency::Yearly | Frequency::Monthly => self.month_days = 1 << month_day,
+            Frequency::Weekly => self.weekdays = 1 << civil::weekday_from_day(day),
+            _ => {}
+        }
+    }
+
+    /// Returns the times of day of the rule. A missing hour, minute or second is taken from `local`, the local second of the start.
+    pub(super) fn times_of_day(&self, local: i64) -> TimesOfDay {
+        let second = local.rem_euclid(DAY_S);
+        let or_start = |mask: u64, value: i64| if mask != 0 { mask } else { 1 << value };
+        TimesOfDay {
+            // The mask has 24 bits.
+            hours: or_start(u64::from(self.hours), second / 3600) as u32,
+            minutes: or_start(self.minutes, second / 60 % 60),
+            seconds: or_start(self.seconds, second % 60),
+        }
     }
 }
 

@@ -1,20 +1,20 @@
 //! Compiled rules, and sets of rules and dates. Both return instants.
 
 use super::calendar::{Period, WallClockRule};
-use super::civil::DAY_S;
+use super::civil::{DAY_S, from_unix_seconds};
 use super::cron::ExpressionFields;
 use super::days::SelectedDays;
 use super::dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use super::error::{ScheduleError, truncate_for_message};
 use super::parts::{RruleParts, Until};
 use super::positions::BySetPositions;
-use super::search::{RemainingSearchSteps, SearchError, SearchResult};
+use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::slots::{AbsoluteRule, SlotLength};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS, TimesOfDay};
 use super::yearly;
 use super::zone::Zone;
-use crate::time::Timestamp;
 use rrule::Frequency;
+use std::ops::RangeInclusive;
 
 /// Cost of mapping a local time to an instant, in steps.
 const ZONE_LOOKUP_STEPS: u32 = 8;
@@ -42,8 +42,9 @@ impl Rule {
     ///
     /// When the rule is malformed, never occurs, or costs too many steps.
     pub(super) fn from_rrule(text: &str, begin: i64, zone: &Zone, dst: DstPolicy) -> Result<Self, ScheduleError> {
-        let parts = RruleParts::parse(text)?;
-        let local = begin + zone.offset_at(begin);
+        let mut parts = RruleParts::parse(text)?;
+        let local = zone.to_local(begin);
+        parts.fill_in_days(local);
         let on_wall_clock = parts.freq <= Frequency::Daily;
         let end = match parts.until {
             Some(Until::Instant(until)) => until,
@@ -68,7 +69,6 @@ impl Rule {
         };
         let mut rule = Self { engine, begin, end };
         rule.reject_impossible_rule(text, zone)?;
-        rule.require_any_occurrence(text, zone)?;
         if let Some(count) = parts.count {
             rule.convert_count_to_end_time(count, text, zone, dst)?;
         }
@@ -102,7 +102,8 @@ impl Rule {
                 days,
                 times,
                 BySetPositions::default(),
-                (begin, begin),
+                begin,
+                begin,
             ))
         };
         Self { engine, begin, end: zone.last_instant().min(end) }
@@ -122,7 +123,7 @@ impl Rule {
         }
         match &self.engine {
             RuleKind::Wall(calendar) => self.next_by_wall_clock(calendar, from, zone, dst, steps),
-            RuleKind::Absolute(slots) => slots.next(from, self.end, zone, steps),
+            RuleKind::Absolute(slots) => slots.nth_from(from, 1, self.end, zone, steps),
         }
     }
 
@@ -160,26 +161,22 @@ impl Rule {
             };
             let regular = regular.map(|local| local - stretch.offset);
             if let Some(found) = regular.into_iter().chain(skipped).min() {
-                return if found <= self.end { Ok(found) } else { Err(SearchError::End) };
+                return not_after(found, self.end);
             }
-            let Some((change, offset)) = stretch.end else {
-                return Err(SearchError::End);
-            };
+            let (change, offset) = stretch.end.ok_or(SearchError::End)?;
             // Leaves out the clock changes long before the next local time.
-            let Some(local) = next(change + stretch.offset.min(offset))? else {
-                return Err(SearchError::End);
-            };
+            let local = next(change + stretch.offset.min(offset))?.ok_or(SearchError::End)?;
             from = change.max(local - DAY_S);
             steps.consume(ZONE_LOOKUP_STEPS, from - 1)?;
         }
     }
 
-    /// Rejects rules that cannot occur, as far as this is known without a search.
+    /// Rejects a rule without any occurrence. The checks before the search give a more exact reason.
     fn reject_impossible_rule(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
         let (days, keeps_none, misses) = match &self.engine {
             RuleKind::Wall(calendar) => (&calendar.days, calendar.bysetpos_excludes_all(), false),
             RuleKind::Absolute(slots) => {
-                (slots.days(), slots.bysetpos_excludes_all(), zone.is_utc() && slots.never_reaches_selected_weekdays())
+                (&slots.days, slots.bysetpos_excludes_all(), zone.is_utc() && slots.never_reaches_selected_weekdays())
             }
         };
         let why = if days.is_empty() {
@@ -189,38 +186,22 @@ impl Rule {
         } else if misses {
             "its interval never reaches the given times on the given weekdays"
         } else {
-            return Ok(());
+            // With `Shift`, occurrences in gaps count too: a rule that only occurs in gaps is accepted.
+            match self.next(self.begin, zone, DstPolicy::Shift, &mut RemainingSearchSteps::default()) {
+                Ok(_) => return Ok(()),
+                Err(SearchError::End) => &format!(
+                    "no time from its start to {} satisfies all its parts and its interval",
+                    from_unix_seconds(self.end)
+                ),
+                Err(SearchError::Budget { until }) => {
+                    let until = from_unix_seconds(until);
+                    let why =
+                        format!("no occurrence found until {until}; check whether its parts contradict each other");
+                    return Err(ScheduleError::TooCostly { form: "rrule", rule: truncate_for_message(text), why });
+                }
+            }
         };
         Err(ScheduleError::Impossible { form: "rrule", rule: truncate_for_message(text), why: why.to_owned() })
-    }
-
-    /// Rejects a rule without any occurrence.
-    fn require_any_occurrence(&self, text: &str, zone: &Zone) -> Result<(), ScheduleError> {
-        // With `Shift`, occurrences in gaps count too: a rule that only occurs in gaps is accepted.
-        match self.next(
-            self.begin,
-            zone,
-            DstPolicy::Shift,
-            &mut RemainingSearchSteps::new(RemainingSearchSteps::PER_SEARCH_MAX),
-        ) {
-            Ok(_) => Ok(()),
-            Err(SearchError::End) => Err(ScheduleError::Impossible {
-                form: "rrule",
-                rule: truncate_for_message(text),
-                why: format!(
-                    "no time from its start to {} satisfies all its parts and its interval",
-                    Timestamp::from_millis(self.end.saturating_mul(1000))
-                ),
-            }),
-            Err(SearchError::Budget { until }) => Err(ScheduleError::TooCostly {
-                form: "rrule",
-                rule: truncate_for_message(text),
-                why: format!(
-                    "no occurrence found until {}; check whether its parts contradict each other",
-                    Timestamp::from_millis(until.saturating_mul(1000))
-                ),
-            }),
-        }
     }
 
     /// Converts COUNT into an end, once, so that searches need not count.
@@ -234,7 +215,7 @@ impl Rule {
         zone: &Zone,
         dst: DstPolicy,
     ) -> Result<(), ScheduleError> {
-        let steps = &mut RemainingSearchSteps::new(RemainingSearchSteps::PER_SEARCH_MAX);
+        let steps = &mut RemainingSearchSteps::default();
         let walking = (dst.skipped_time_policy() == SkippedTimePolicy::Skip
             || dst.repeated_time_policy() == RepeatedTimePolicy::Both)
             && !zone.is_utc();
@@ -269,37 +250,6 @@ impl Rule {
     }
 }
 
-/// Takes missing day parts from the start of the rule, like python-dateutil.
-fn with_default_days(parts: &RruleParts, local: i64) -> RruleParts {
-    let mut parts = parts.clone();
-    let given = !parts.week_numbers.is_empty()
-        || !parts.year_days.is_empty()
-        || parts.month_days != 0
-        || parts.month_days_back != 0
-        || parts.weekdays != 0
-        || !parts.nth_weekdays.is_empty()
-        || !parts.easter.is_empty();
-    if given {
-        return parts;
-    }
-    let day = local.div_euclid(DAY_S);
-    let year = super::civil::year_from_day(day);
-    let (month, month_day) =
-        super::civil::month_and_day(super::civil::is_leap(year), day - super::civil::year_start(year));
-    match parts.freq {
-        Frequency::Yearly => {
-            if parts.months == 0 {
-                parts.months = 1 << month;
-            }
-            parts.month_days = 1 << month_day;
-        }
-        Frequency::Monthly => parts.month_days = 1 << month_day,
-        Frequency::Weekly => parts.weekdays = 1 << super::civil::weekday_from_day(day),
-        _ => {}
-    }
-    parts
-}
-
 fn compile_days(parts: &RruleParts) -> SelectedDays {
     SelectedDays::new(|kind| yearly::matching_days(parts, kind), parts.easter.clone())
 }
@@ -313,14 +263,7 @@ fn days_on_weekday(parts: &RruleParts, local: i64) -> SelectedDays {
     SelectedDays::new(days, parts.easter.clone())
 }
 
-/// Returns the mask, or if it is 0, the bit of the value at the start.
-fn mask_or_default_bit(mask: u64, value: i64) -> u64 {
-    if mask != 0 { mask } else { 1 << value }
-}
-
 fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
-    let second = local.rem_euclid(DAY_S);
-    let parts = with_default_days(parts, local);
     WallClockRule {
         period: match parts.freq {
             Frequency::Yearly => Period::Year,
@@ -330,15 +273,10 @@ fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
         },
         interval: parts.interval,
         days: match parts.freq {
-            Frequency::Daily if parts.interval % 7 == 0 => days_on_weekday(&parts, local),
-            _ => compile_days(&parts),
+            Frequency::Daily if parts.interval % 7 == 0 => days_on_weekday(parts, local),
+            _ => compile_days(parts),
         },
-        times: TimesOfDay {
-            // The mask has 24 bits.
-            hours: mask_or_default_bit(u64::from(parts.hours), second / 3600) as u32,
-            minutes: mask_or_default_bit(parts.minutes, second / 60 % 60),
-            seconds: mask_or_default_bit(parts.seconds, second % 60),
-        },
+        times: parts.times_of_day(local),
         positions: BySetPositions::new(parts.positions.clone()),
         start: local,
         end: match parts.until {
@@ -362,7 +300,7 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
         _ => (SlotLength::Second, parts.interval),
     };
     let seconds = match unit {
-        SlotLength::Hour => mask_or_default_bit(parts.seconds, local.rem_euclid(60)),
+        SlotLength::Hour => parts.times_of_day(local).seconds,
         SlotLength::Minute | SlotLength::Second => all(parts.seconds),
     };
     let times = TimesOfDay { hours, minutes: all(parts.minutes), seconds };
@@ -370,23 +308,7 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
     // In other zones, an offset change can lead to another weekday.
     let weekly = zone.is_utc() && interval * unit.seconds() % (7 * DAY_S) == 0;
     let days = if weekly { days_on_weekday(parts, local) } else { compile_days(parts) };
-    AbsoluteRule::new(unit, interval, days, times, positions, (begin, local))
-}
-
-/// A wall-clock rule that returns local times instead of instants.
-pub(super) struct LocalTimeRule<'a> {
-    calendar: &'a WallClockRule,
-    rule: &'a Rule,
-    zone: &'a Zone,
-}
-
-impl LocalTimeRule<'_> {
-    /// Returns the first occurrence at or after `local`, as a local second, if a search finds one.
-    pub(super) fn next(&self, local: i64, steps: &mut RemainingSearchSteps) -> Option<i64> {
-        let found = self.calendar.next_occurrence(local, steps).ok()?;
-        let instant = self.zone.local_to_instant(found, DstPolicy::Shift)?;
-        (self.rule.begin..=self.rule.end).contains(&instant).then_some(found)
-    }
+    AbsoluteRule::new(unit, interval, days, times, positions, begin, local)
 }
 
 /// RRULEs, RDATEs and EXDATEs, or one cron rule.
@@ -397,8 +319,8 @@ pub(super) struct RuleSet {
     rdates: Vec<i64>,
     /// Seconds, ascending, without duplicates.
     exdates: Vec<i64>,
-    zone: Zone,
-    dst: DstPolicy,
+    pub(super) zone: Zone,
+    pub(super) dst: DstPolicy,
 }
 
 impl RuleSet {
@@ -412,25 +334,15 @@ impl RuleSet {
         Self { rules, rdates: sorted(rdates), exdates: sorted(exdates), zone, dst }
     }
 
-    /// Returns the zone of all rules.
-    pub(super) fn zone(&self) -> &Zone {
-        &self.zone
-    }
-
-    /// Returns how occurrences in a gap are handled.
-    pub(super) fn dst(&self) -> DstPolicy {
-        self.dst
-    }
-
     /// Whether an EXDATE excludes this instant.
     pub(super) fn is_excluded(&self, instant: i64) -> bool {
         self.exdates.binary_search(&instant).is_ok()
     }
 
-    /// Returns the wall-clock rules.
-    pub(super) fn wall_clock_rules(&self) -> impl Iterator<Item = LocalTimeRule<'_>> {
+    /// Returns the wall-clock rules, each with the instants between its start and its end.
+    pub(super) fn wall_clock_rules(&self) -> impl Iterator<Item = (&WallClockRule, RangeInclusive<i64>)> {
         self.rules.iter().filter_map(|rule| match &rule.engine {
-            RuleKind::Wall(calendar) => Some(LocalTimeRule { calendar, rule, zone: &self.zone }),
+            RuleKind::Wall(calendar) => Some((calendar, rule.begin..=rule.end)),
             RuleKind::Absolute(_) => None,
         })
     }
@@ -440,7 +352,7 @@ impl RuleSet {
         let mut from = from;
         loop {
             let found = self.next_ignoring_exdates(from, steps)?;
-            if self.exdates.binary_search(&found).is_err() {
+            if !self.is_excluded(found) {
                 return Ok(found);
             }
             from = found + 1;
@@ -462,10 +374,8 @@ impl RuleSet {
             }
         }
         match (earliest, unsearched) {
-            (Some(found), Some(until)) if found > until => Err(SearchError::Budget { until }),
-            (Some(found), _) => Ok(found),
-            (None, Some(until)) => Err(SearchError::Budget { until }),
-            (None, None) => Err(SearchError::End),
+            (_, Some(until)) if earliest.is_none_or(|found| found > until) => Err(SearchError::Budget { until }),
+            _ => earliest.ok_or(SearchError::End),
         }
     }
 }

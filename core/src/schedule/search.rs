@@ -42,15 +42,19 @@ impl RemainingSearchSteps {
     ///
     /// When no steps are left.
     pub(super) fn consume(&mut self, count: u32, until: i64) -> Result<(), SearchError> {
-        match self.0.checked_sub(count) {
-            Some(left) => {
-                self.0 = left;
-                Ok(())
-            }
-            None => {
-                self.0 = 0;
-                Err(SearchError::Budget { until })
-            }
-        }
+        let left = self.0.checked_sub(count);
+        self.0 = left.unwrap_or(0);
+        left.map(drop).ok_or(SearchError::Budget { until })
     }
+}
+
+impl Default for RemainingSearchSteps {
+    fn default() -> Self {
+        Self(Self::PER_SEARCH_MAX)
+    }
+}
+
+/// Returns `found`, or ends the search if it is after `last`.
+pub(super) fn not_after(found: i64, last: i64) -> SearchResult {
+    if found <= last { Ok(found) } else { Err(SearchError::End) }
 }

@@ -1,11 +1,9 @@
 //! Dates that not every month or year has: day 31, 29 February.
 
-use super::civil::{self, DAY_S};
 use super::cron::{Cron, ExpressionFields};
 use super::parts::RruleParts;
 use super::zone::Zone;
 use super::{Schedule, Zones, to_unix_seconds};
-use rrule::Frequency;
 
 /// Bits 1 to 12.
 pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;
@@ -65,30 +63,11 @@ fn selected_days_and_months(schedule: &Schedule, hash_key: &str, zones: &dyn Zon
             let [rule] = &rules[..] else {
                 return None;
             };
-            let parts = RruleParts::parse(rule).ok()?;
-            let has_others = parts.month_days_back != 0
-                || parts.weekdays != 0
-                || !parts.nth_weekdays.is_empty()
-                || !parts.year_days.is_empty()
-                || !parts.week_numbers.is_empty()
-                || !parts.easter.is_empty();
-            if has_others {
-                return None;
+            let mut parts = RruleParts::parse(rule).ok()?;
+            if parts.month_days == 0 {
+                parts.fill_in_days(Zone::find(zone, zones).ok()?.to_local(to_unix_seconds(*dtstart)));
             }
-            if parts.month_days != 0 {
-                return Some((parts.month_days, parts.months));
-            }
-            // The day comes from the start of the rule.
-            let start = to_unix_seconds(*dtstart);
-            let zone = Zone::find(zone, zones).ok()?;
-            let day = (start + zone.offset_at(start)).div_euclid(DAY_S);
-            let year = civil::year_from_day(day);
-            let (month, day) = civil::month_and_day(civil::is_leap(year), day - civil::year_start(year));
-            match parts.freq {
-                Frequency::Yearly if parts.months == 0 => Some((1 << day, 1 << month)),
-                Frequency::Yearly | Frequency::Monthly => Some((1 << day, parts.months)),
-                _ => None,
-            }
+            (parts.month_days != 0 && !parts.has_other_day_parts()).then_some((parts.month_days, parts.months))
         }
         _ => None,
     }

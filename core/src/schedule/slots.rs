@@ -7,7 +7,7 @@
 use super::civil::{self, DAY_S};
 use super::days::SelectedDays;
 use super::positions::BySetPositions;
-use super::search::{RemainingSearchSteps, SearchError, SearchResult};
+use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::times::TimesOfDay;
 use super::zone::Zone;
 
@@ -46,7 +46,7 @@ pub(super) struct AbsoluteRule {
     /// The slots that the interval selects.
     grid: SlotGrid,
     /// The selected days.
-    days: SelectedDays,
+    pub(super) days: SelectedDays,
     /// The slots of a day that pass the filter, by their first seconds.
     filter: TimesOfDay,
     /// The seconds of each slot at which the rule occurs, as seconds of the first slot of a day.
@@ -74,7 +74,8 @@ impl AbsoluteRule {
         days: SelectedDays,
         times: TimesOfDay,
         positions: BySetPositions,
-        (start, local_start): (i64, i64),
+        start: i64,
+        local_start: i64,
     ) -> Self {
         let (filter, expand) = match unit {
             SlotLength::Hour => (TimesOfDay { minutes: 1, seconds: 1, ..times }, TimesOfDay { hours: 1, ..times }),
@@ -85,18 +86,8 @@ impl AbsoluteRule {
         Self { unit, grid: SlotGrid::new(interval, unit, filter), days, filter, expand, positions, origin, start }
     }
 
-    /// Returns the selected days.
-    pub(super) fn days(&self) -> &SelectedDays {
-        &self.days
-    }
-
-    /// Returns the first occurrence in `from..=end`, which are instants.
-    pub(super) fn next(&self, from: i64, end: i64, zone: &Zone, steps: &mut RemainingSearchSteps) -> SearchResult {
-        self.nth_from(from, 1, end, zone, steps)
-    }
-
     /// Returns the nth occurrence in `from..=end`, counted from 1.
-    fn nth_from(
+    pub(super) fn nth_from(
         &self,
         from: i64,
         number: u64,
@@ -235,7 +226,7 @@ impl AbsoluteRule {
     /// Returns the nth occurrence, counted from 1 and not after instant `end`.
     pub(super) fn nth(&self, number: u64, end: i64, zone: &Zone, steps: &mut RemainingSearchSteps) -> SearchResult {
         if let Some(found) = self.nth_unfiltered(number) {
-            return if found <= end { Ok(found) } else { Err(SearchError::End) };
+            return not_after(found, end);
         }
         let (from, counted) = zone.is_utc().then(|| self.skip_days(number, steps)).flatten().unwrap_or((self.start, 0));
         self.nth_from(from, number - counted, end, zone, steps)
@@ -255,15 +246,14 @@ impl AbsoluteRule {
     /// Skips whole days in UTC if all days have the same occurrences. Returns an instant and the number of occurrences before it, which is
     /// less than `number`.
     fn skip_days(&self, number: u64, steps: &mut RemainingSearchSteps) -> Option<(i64, u64)> {
-        let slots = DAY_S / self.unit.seconds();
-        let interval = self.grid.interval;
+        let SlotGrid { slots, interval, .. } = self.grid;
+        let size = self.unit.seconds();
         if slots % interval != 0 {
             return None;
         }
-        let phase = self.origin.div_euclid(self.unit.seconds()).rem_euclid(interval);
+        let phase = self.origin.div_euclid(size).rem_euclid(interval);
         let passing = |from: i64| {
-            let seconds =
-                (phase..slots).step_by(interval.unsigned_abs() as usize).map(|slot| slot * self.unit.seconds());
+            let seconds = (phase..slots).step_by(interval.unsigned_abs() as usize).map(|slot| slot * size);
             seconds.filter(|s| *s >= from && self.filter.next(*s) == Some(*s)).count() as u64
         };
         let per_slot = self.positions.count(self.expand.len());
@@ -272,11 +262,11 @@ impl AbsoluteRule {
         let mut day = self.start.div_euclid(DAY_S);
         let mut counted = 0;
         if self.days.contains(day) {
-            let begun = self.start.div_euclid(self.unit.seconds()) * self.unit.seconds();
-            let next = begun + self.unit.seconds();
+            let begun = self.start.div_euclid(size) * size;
+            let next = begun + size;
             counted = passing(next - day * DAY_S) * per_slot;
             let mut at = self.start;
-            while let Ok(found) = self.next(at, next - 1, &Zone::Utc, steps) {
+            while let Ok(found) = self.nth_from(at, 1, next - 1, &Zone::Utc, steps) {
                 counted += 1;
                 at = found + 1;
             }

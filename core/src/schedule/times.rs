@@ -28,9 +28,7 @@ impl TimesOfDay {
 
     /// Returns the first second in the set.
     pub(super) fn first(&self) -> i64 {
-        i64::from(
-            self.hours.trailing_zeros() * 3600 + self.minutes.trailing_zeros() * 60 + self.seconds.trailing_zeros(),
-        )
+        from_hms(self.hours.trailing_zeros(), self.minutes.trailing_zeros(), self.seconds.trailing_zeros())
     }
 
     /// Returns the first second in the set from `second` on; `second` may be beyond the day.
@@ -102,7 +100,7 @@ fn count_bits_below(bits: u64, bit: u32) -> u32 {
 }
 
 /// Returns the position of the nth set bit, counted from 0.
-fn nth_bit(mut bits: u64, number: u64) -> u32 {
+pub(super) fn nth_bit(mut bits: u64, number: u64) -> u32 {
     for _ in 0..number {
         bits &= bits.wrapping_sub(1);
     }

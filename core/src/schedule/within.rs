@@ -48,11 +48,6 @@ impl SearchStepBudget {
         let taken = granted.saturating_sub(left).saturating_add(1);
         self.left.set(self.left.get().saturating_sub(taken));
     }
-
-    /// Records that an answer is incomplete.
-    pub(super) fn mark_incomplete(&self) {
-        self.incomplete.set(true);
-    }
 }
 
 /// The occurrences of a task for one decision, with the task's calendars and a step budget.
@@ -86,7 +81,7 @@ impl<'a> Occurrences<'a> {
 
     /// Drops occurrences after `until`.
     pub fn set_end(&mut self, until: Timestamp) {
-        self.recurrence = self.recurrence.clone().with_end(until);
+        self.recurrence.until = self.recurrence.until.min(until);
     }
 
     /// Whether any answer so far is incomplete because the budget ran out.
@@ -115,8 +110,7 @@ impl<'a> Occurrences<'a> {
     }
 
     /// Returns the first occurrence after an instant that no calendar closes.
-    pub fn next_allowed_by_calendars(&self, after: Timestamp) -> NextOccurrence {
-        let mut after = after;
+    pub fn next_allowed_by_calendars(&self, mut after: Timestamp) -> NextOccurrence {
         loop {
             let next = self.next_after(after);
             let NextOccurrence::At(at) = next else { return next };
@@ -130,7 +124,7 @@ impl<'a> Occurrences<'a> {
 
     /// Returns the last occurrence in `from..to`, on open or closed times.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        super::find_last_occurrence(|after| self.flag_if_incomplete(self.next_after(after), to), from, to)
+        super::find_last_occurrence(|after| self.next_after_or_mark_incomplete(after, to), from, to)
     }
 
     /// Returns the last occurrence in `from..to` that no calendar closes.
@@ -183,7 +177,7 @@ impl<'a> Occurrences<'a> {
     /// Records an incomplete answer if the search gave up before `to`.
     fn flag_if_incomplete(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
         if matches!(next, NextOccurrence::GaveUp { searched_until } if searched_until < to) {
-            self.budget.mark_incomplete();
+            self.budget.incomplete.set(true);
         }
         next
     }

@@ -1,7 +1,9 @@
 //! Numbers, days and times in plain English, for [`explain`](super::explain()).
 
 use super::civil::{self, DAY_S};
-use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};
+use super::cron::range_bits;
+use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS, TimesOfDay};
+use crate::time::Timestamp;
 
 /// Names of the weekdays, from Monday.
 pub(super) const WEEKDAYS: [&str; 7] = ["Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday", "Sunday"];
@@ -53,22 +55,27 @@ pub(super) fn format_ordinal(n: i64) -> String {
     format!("{size}{ending}{}", if n < 0 { " last" } else { "" })
 }
 
-/// Formats the numbers of the set bits; three or more in a row become a range.
-pub(super) fn format_bit_ranges(bits: u64, name: impl Fn(u32) -> String) -> String {
+/// Lists the set bits by their names. Three or more in a row become a range, with `separator` between its ends.
+pub fn bit_ranges(bits: u64, separator: &str, name: impl Fn(u32) -> String) -> Vec<String> {
     let mut items = Vec::new();
     let mut rest = bits;
     while rest != 0 {
         let first = rest.trailing_zeros();
         let length = (rest >> first).trailing_ones();
         if length >= 3 {
-            items.push(format!("{} to {}", name(first), name(first + length - 1)));
+            items.push(format!("{}{separator}{}", name(first), name(first + length - 1)));
         } else {
             items.extend((first..first + length).map(&name));
         }
         let end = first + length;
         rest = if end > 63 { 0 } else { rest >> end << end };
     }
-    format_list(&items, "and")
+    items
+}
+
+/// Formats the set bits as `1, 3 to 5 and 9`.
+fn format_bit_ranges(bits: u64, name: impl Fn(u32) -> String) -> String {
+    format_list(&bit_ranges(bits, " to ", name), "and")
 }
 
 /// Formats `minute 5` or `minutes 0 and 30`.
@@ -100,12 +107,12 @@ pub(super) fn format_interval(interval: i64, unit: &str) -> String {
 }
 
 /// Returns the step of a mask that has every nth number from 0 to 59, if the step divides 60.
-fn uniform_step(mask: u64) -> Option<u32> {
-    (1..=30).find(|n| 60 % n == 0 && (0..60).step_by(*n as usize).fold(0u64, |bits, at| bits | 1 << at) == mask)
+fn uniform_step(mask: u64) -> Option<u8> {
+    (1..=30).find(|n| 60 % n == 0 && range_bits(0, 59, *n) == mask)
 }
 
 /// Formats times of day: `at 02:30`, `every 15 minutes in hours 9 to 17`.
-pub(super) fn format_times(hours: u32, minutes: u64, seconds: u64) -> String {
+pub(super) fn format_times(TimesOfDay { hours, minutes, seconds }: TimesOfDay) -> String {
     if hours == ALL_HOURS {
         let within = format_minutes_and_seconds(minutes, seconds);
         return if within.starts_with("every") { within } else { format!("every hour {within}") };
@@ -142,9 +149,7 @@ fn format_minutes_and_seconds(minutes: u64, seconds: u64) -> String {
 
 /// Formats the date of a local second.
 pub(super) fn format_date(local: i64) -> String {
-    let day = local.div_euclid(DAY_S);
-    let year = civil::year_from_day(day);
-    let (month, day) = civil::month_and_day(civil::is_leap(year), day - civil::year_start(year));
+    let (year, month, day) = civil::date_from_day(local.div_euclid(DAY_S));
     format!("{year:04}-{month:02}-{day:02}")
 }
 
@@ -156,4 +161,9 @@ pub(super) fn format_time(local: i64) -> String {
         0 => format!("{hour:02}:{minute:02}"),
         _ => format!("{hour:02}:{minute:02}:{second:02}"),
     }
+}
+
+/// Formats an instant, without milliseconds if they are 0.
+pub fn format_instant(at: Timestamp) -> String {
+    at.to_string().replace(".000Z", "Z")
 }

@@ -12,40 +12,20 @@ use rrule::Frequency;
 
 /// Returns the days that match all BY-parts except BYEASTER in a year of this kind.
 pub(super) fn matching_days(parts: &RruleParts, kind: YearKind) -> DaySet {
-    let mut days = all_days(kind);
-    if parts.months != 0 {
-        days = days.intersection(days_by_month(parts, kind));
-    }
+    let mut days: DaySet = month_ranges(parts.months, kind).flat_map(|(first, last)| first..=last).collect();
     if parts.month_days != 0 || parts.month_days_back != 0 {
         days = days.intersection(days_by_month_day(parts, kind));
     }
     if !parts.year_days.is_empty() {
-        days = days.intersection(days_by_year_day(parts, kind));
+        let day = |number: &i16| i64::from(*number) + if *number > 0 { -1 } else { kind.day_count() };
+        days = days.intersection(parts.year_days.iter().map(day).collect());
     }
     if !parts.week_numbers.is_empty() {
         days = days.intersection(days_by_week_number(parts, kind));
     }
     if parts.weekdays != 0 || !parts.nth_weekdays.is_empty() {
-        days = days.intersection(days_by_weekday(parts, kind).union(days_by_nth_weekday(parts, kind)));
-    }
-    days
-}
-
-/// Returns the days that pass the test.
-fn days_where(kind: YearKind, test: impl Fn(i64) -> bool) -> DaySet {
-    let mut days = DaySet::default();
-    (0..kind.day_count()).filter(|day| test(*day)).for_each(|day| days.insert(day));
-    days
-}
-
-fn all_days(kind: YearKind) -> DaySet {
-    days_where(kind, |_| true)
-}
-
-fn days_by_month(parts: &RruleParts, kind: YearKind) -> DaySet {
-    let mut days = DaySet::default();
-    for (first, last) in month_ranges(parts.months, kind) {
-        (first..=last).for_each(|day| days.insert(day));
+        let on_weekdays = (0..kind.day_count()).filter(|day| parts.weekdays & (1 << kind.weekday(*day)) != 0);
+        days = days.intersection(days_by_nth_weekday(parts, kind).union(on_weekdays.collect()));
     }
     days
 }
@@ -70,21 +50,6 @@ fn days_by_month_day(parts: &RruleParts, kind: YearKind) -> DaySet {
         }
     }
     days
-}
-
-fn days_by_year_day(parts: &RruleParts, kind: YearKind) -> DaySet {
-    let mut days = DaySet::default();
-    for number in parts.year_days.iter().map(|number| i64::from(*number)) {
-        let day = if number > 0 { number - 1 } else { kind.day_count() + number };
-        if day < kind.day_count() {
-            days.insert(day);
-        }
-    }
-    days
-}
-
-fn days_by_weekday(parts: &RruleParts, kind: YearKind) -> DaySet {
-    days_where(kind, |day| parts.weekdays & (1 << kind.weekday(day)) != 0)
 }
 
 /// Ordinals count within the month, or within the year for a YEARLY rule without BYMONTH.

@@ -1,6 +1,6 @@
 //! Conversion between instants and the local time of a zone.
 
-use super::civil::{DAY_S, FIRST_DAY, LAST_DAY};
+use super::civil::{DAY_S, FIRST_DAY, LAST_DAY, from_unix_seconds};
 use super::dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use super::error::{ScheduleError, truncate_for_message};
 use crate::time::Timestamp;
@@ -22,25 +22,6 @@ pub(super) enum Zone {
     Utc,
     /// Any other zone.
     Named(TimeZone),
-}
-
-/// The meaning of a local time.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(super) enum LocalTimeMapping {
-    /// The local time exists.
-    At {
-        /// The instant at which it first occurs, in seconds.
-        first: i64,
-        /// The instant at which it occurs again, in a fold only.
-        second: Option<i64>,
-    },
-    /// The local time does not exist.
-    Gap {
-        /// The first instant after the gap.
-        end: i64,
-        /// The instant by the offset before the gap: as much later as the gap is long.
-        later: i64,
-    },
 }
 
 /// The longest time before a clock change, or after it, in which local times are skipped or repeated: no offset changes by more.
@@ -111,6 +92,11 @@ impl Zone {
         }
     }
 
+    /// Returns the local second of an instant.
+    pub(super) fn to_local(&self, instant: i64) -> i64 {
+        instant + self.offset_at(instant)
+    }
+
     /// Returns the next instant after `instant` at which the offset can change.
     pub(super) fn next_change(&self, instant: i64) -> Option<i64> {
         match self {
@@ -138,42 +124,32 @@ impl Zone {
         stretch
     }
 
-    /// Returns the meaning of a local time, found by following the offset changes around it.
+    /// Returns the first instant at which a local time runs, or `None` if the clock skips it and the policy drops it.
     ///
     /// Uses only the offsets of instants and their changes. jiff can also look up a local time directly, but near the last listed change,
     /// where the rule for later years takes over, its answers contradict those offsets.
-    pub(super) fn map_local_time(&self, local: i64) -> LocalTimeMapping {
+    pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
         let Zone::Named(zone) = self else {
-            return LocalTimeMapping::At { first: local, second: None };
+            return Some(local);
         };
         let mut offset = self.offset_at(local - OFFSET_MAX);
         for change in zone.following(to_jiff_timestamp(local - OFFSET_MAX)) {
             let (instant, next) = (change.timestamp().as_second(), i64::from(change.offset().seconds()));
             if local < instant + offset {
-                let repeats = local >= instant + next;
-                return LocalTimeMapping::At { first: local - offset, second: repeats.then_some(local - next) };
+                let is_second_pass =
+                    local >= instant + next && dst.repeated_time_policy() == RepeatedTimePolicy::Second;
+                return Some(local - if is_second_pass { next } else { offset });
             }
             if local < instant + next {
-                return LocalTimeMapping::Gap { end: instant, later: local - offset };
+                return match dst.skipped_time_policy() {
+                    SkippedTimePolicy::Shift => Some(instant),
+                    SkippedTimePolicy::Later => Some(local - offset),
+                    SkippedTimePolicy::Skip => None,
+                };
             }
             offset = next;
         }
-        LocalTimeMapping::At { first: local - offset, second: None }
-    }
-
-    /// Returns the first instant of a wall-clock occurrence, or `None` if it is dropped.
-    pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
-        match self.map_local_time(local) {
-            LocalTimeMapping::At { first, second } => Some(match dst.repeated_time_policy() {
-                RepeatedTimePolicy::First | RepeatedTimePolicy::Both => first,
-                RepeatedTimePolicy::Second => second.unwrap_or(first),
-            }),
-            LocalTimeMapping::Gap { end, later } => match dst.skipped_time_policy() {
-                SkippedTimePolicy::Shift => Some(end),
-                SkippedTimePolicy::Later => Some(later),
-                SkippedTimePolicy::Skip => None,
-            },
-        }
+        Some(local - offset)
     }
 }
 
@@ -187,11 +163,8 @@ pub fn day_bounds(days: &[i32], zone: &str, zones: &dyn Zones) -> Result<Vec<(Ti
     let zone = Zone::find(zone, zones)?;
     let begins = |day: i64| {
         let local = day * DAY_S;
-        let second = match zone.map_local_time(local) {
-            LocalTimeMapping::At { first, .. } => first,
-            LocalTimeMapping::Gap { end, .. } => end,
-        };
-        Timestamp::from_millis(second.saturating_mul(1000))
+        // `Shift` drops no time.
+        from_unix_seconds(zone.local_to_instant(local, DstPolicy::Shift).unwrap_or(local))
     };
     let bounds = |day: &i32| (begins(i64::from(*day)), begins(i64::from(*day) + 1));
     Ok(days.iter().map(bounds).collect())

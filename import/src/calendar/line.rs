@@ -14,7 +14,8 @@ const PARAMETERS_MAX: usize = 32;
 const DATE_TIME_BYTES_MAX: usize = 32;
 
 /// A problem in a file, with its location.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+#[error("line {line}: {what}")]
 pub(super) struct Problem {
     pub(super) line: usize,
     pub(super) what: String,
@@ -23,12 +24,6 @@ pub(super) struct Problem {
 impl Problem {
     pub(super) fn new(line: usize, what: impl Into<String>) -> Self {
         Self { line, what: what.into() }
-    }
-}
-
-impl fmt::Display for Problem {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}: {}", self.line, self.what)
     }
 }
 

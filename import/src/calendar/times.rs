@@ -1,6 +1,7 @@
 //! When a series occurs, within limits: a small file can describe billions of times.
 
 use super::line::{DateOrTime, DateOrTimeKind, Line, Problem};
+use crate::clock::from_jiff;
 use jiff::civil::{DateTime, Time};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
@@ -42,6 +43,11 @@ pub(super) struct Series {
 }
 
 impl Series {
+    /// Returns the local time of an instant in the zone of the series.
+    pub(super) fn to_local(&self, at: Timestamp) -> DateTime {
+        self.clock.to_datetime(to_jiff_timestamp(at))
+    }
+
     /// Returns the instant of a moment, if it is within the supported years. Without a zone of its own it is one of this clock.
     pub(super) fn to_instant(&self, moment: DateOrTime) -> Option<Timestamp> {
         match moment.form {
@@ -54,8 +60,7 @@ impl Series {
 
 /// Returns the instant of a local time. A skipped one is later by the length of the gap, and a repeated one the first, as in RFC 5545.
 pub(super) fn local_to_instant(local: DateTime, zone: &TimeZone) -> Option<Timestamp> {
-    let at = zone.to_ambiguous_timestamp(local).compatible().ok()?;
-    Some(Timestamp::from_millis(at.as_millisecond()))
+    zone.to_timestamp(local).ok().map(from_jiff)
 }
 
 /// Converts an instant to jiff's type, whose last year ends some hours earlier.
@@ -68,14 +73,14 @@ pub(super) type InstantParser<'a> = dyn Fn(&Line, &str) -> Result<Timestamp, Fai
 
 /// A recurrence rule. Its ends are apart, because files combine them in ways that a schedule refuses.
 struct Rule {
-    text: String,
+    parts: Vec<String>,
     count: Option<u64>,
     until: Timestamp,
 }
 
 impl Rule {
     fn read(line: &Line, instant: &InstantParser<'_>) -> Result<Self, Failure> {
-        let mut rule = Self { text: String::new(), count: None, until: Timestamp::MAX };
+        let mut rule = Self { parts: Vec::new(), count: None, until: Timestamp::MAX };
         for part in line.value.split(';').map(str::trim).filter(|part| !part.is_empty()) {
             let (name, value) = part.split_once('=').unwrap_or((part, ""));
             match name.trim().to_ascii_uppercase().as_str() {
@@ -89,12 +94,7 @@ impl Rule {
                     // Some programs write -1 for a rule without an end.
                     rule.count = u64::try_from(count).ok().filter(|count| *count > 0);
                 }
-                _ => {
-                    if !rule.text.is_empty() {
-                        rule.text.push(';');
-                    }
-                    rule.text.push_str(part);
-                }
+                _ => rule.parts.push(part.to_owned()),
             }
         }
         Ok(rule)
@@ -124,15 +124,10 @@ impl StepBudget {
     ///
     /// Refuses the file when none are left.
     pub(super) fn spend(&self, line: &Line, steps: u64) -> Result<(), Failure> {
-        match self.0.get().checked_sub(steps) {
-            Some(left) => {
-                self.0.set(left);
-                Ok(())
-            }
-            None => Err(Failure::File(line.problem_at_line(
-                "and the recurring events before it take too long to evaluate; split the file into several calendars",
-            ))),
-        }
+        let what =
+            "and the recurring events before it take too long to evaluate; split the file into several calendars";
+        self.0.set(self.0.get().checked_sub(steps).ok_or_else(|| Failure::File(line.problem_at_line(what)))?);
+        Ok(())
     }
 
     /// Returns when a series occurs, in any order: its first time, the times of its rules in `from..=until`, and its dates, except
@@ -140,9 +135,11 @@ impl StepBudget {
     pub(super) fn expand_series(
         &self,
         series: &Series,
-        (rules, dates): (&[Line], &[Line]),
+        rules: &[Line],
+        dates: &[Line],
         instant: &InstantParser<'_>,
-        (from, until): (Timestamp, Timestamp),
+        from: Timestamp,
+        until: Timestamp,
     ) -> Result<Vec<Timestamp>, Failure> {
         let mut times = Vec::new();
         let mut begins = rules.is_empty();
@@ -151,7 +148,7 @@ impl StepBudget {
             // A rule that ends before the first time leaves nothing of the event, as in other calendars.
             begins |= rule.until >= series.first;
             if rule.until >= series.first.max(from) {
-                self.expand_rule(line, &rule, series, (from, until), &mut times)?;
+                self.expand_rule(line, &rule, series, from, until, &mut times)?;
             }
         }
         if begins {
@@ -170,12 +167,13 @@ impl StepBudget {
         line: &Line,
         rule: &Rule,
         series: &Series,
-        (from, until): (Timestamp, Timestamp),
+        from: Timestamp,
+        until: Timestamp,
         times: &mut Vec<Timestamp>,
     ) -> Result<(), Failure> {
         self.spend(line, STEPS_CHARGED_PER_RULE)?;
         let schedule = Schedule::Rrule {
-            rules: vec![rule.text.clone()],
+            rules: vec![rule.parts.join(";")],
             dtstart: series.first,
             rdates: Vec::new(),
             exdates: Vec::new(),

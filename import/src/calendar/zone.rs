@@ -4,7 +4,7 @@ use super::line::{DateOrTimeKind, Line, Problem};
 use super::times::{Failure, Series, StepBudget, local_to_instant};
 use jiff::tz::{Offset, TimeZone};
 use sched_core::Timestamp;
-use sched_core::schedule::Zones;
+use sched_core::schedule::{Zones, to_unix_seconds};
 use sched_core::text::truncate_for_message;
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -77,7 +77,7 @@ pub(super) struct ZoneResolver<'a> {
     /// End of the calendar.
     pub(super) until: Timestamp,
     /// Answers so far: a file repeats its names for each event.
-    pub(super) known: RefCell<BTreeMap<String, Result<Option<Zone>, Problem>>>,
+    pub(super) known: RefCell<BTreeMap<String, Result<Option<Zone>, Failure>>>,
 }
 
 impl ZoneResolver<'_> {
@@ -90,17 +90,7 @@ impl ZoneResolver<'_> {
         if name.len() > NAME_BYTES_MAX {
             return Ok(None);
         }
-        let known = self.known.borrow().get(name).cloned();
-        if let Some(known) = known {
-            return known.map_err(Failure::Event);
-        }
-        let found = match self.look_up(name) {
-            Ok(zone) => Ok(zone),
-            Err(Failure::Event(problem)) => Err(problem),
-            Err(refused) => return Err(refused),
-        };
-        self.known.borrow_mut().insert(name.to_owned(), found.clone());
-        found.map_err(Failure::Event)
+        self.known.borrow_mut().entry(name.to_owned()).or_insert_with(|| self.look_up(name)).clone()
     }
 
     fn look_up(&self, name: &str) -> Result<Option<Zone>, Failure> {
@@ -156,13 +146,10 @@ impl ZoneDefinition {
                 local_to_instant(moment.local, &zone).ok_or_else(|| incomplete().into())
             };
             let series = Series { first: read(start, &start.value)?, clock: clock.clone(), is_day: false };
-            let expanded = (EXPANSION_START, until.plus_millis(EXPANSION_MARGIN_MS));
-            let times = work.expand_series(&series, (&observance.rules, &observance.dates), &read, expanded)?;
-            changes.extend(times.into_iter().map(|at| OffsetChange {
-                second: at.as_millis().div_euclid(1000),
-                before,
-                after,
-            }));
+            let end = until.plus_millis(EXPANSION_MARGIN_MS);
+            let times =
+                work.expand_series(&series, &observance.rules, &observance.dates, &read, EXPANSION_START, end)?;
+            changes.extend(times.into_iter().map(|at| OffsetChange { second: to_unix_seconds(at), before, after }));
         }
         changes.sort_unstable();
         // Many definitions let both parts begin on the same day, centuries ago. And each search looks at all changes of some days.

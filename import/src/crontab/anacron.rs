@@ -27,13 +27,13 @@ pub(super) fn read_jobs(file: &File, user: &str, context: &Context<'_>) -> Vec<J
             Some((name, value)) if !name.trim().contains(char::is_whitespace) => {
                 variables.insert(name.trim().to_owned(), value.to_owned());
             }
-            _ => jobs.push(convert_line(format!("{}:{}", file.path, index + 1), (&line, user), &variables, context)),
+            _ => jobs.push(convert_line(format!("{}:{}", file.path, index + 1), &line, user, &variables, context)),
         }
     }
     jobs
 }
 
-fn convert_line(source: String, (line, user): (&str, &str), variables: &Variables, context: &Context<'_>) -> Job {
+fn convert_line(source: String, line: &str, user: &str, variables: &Variables, context: &Context<'_>) -> Job {
     let (head, command) = split_words(line, 3);
     let mut words = head.split_whitespace();
     let [period, delay, name] = [(); 3].map(|()| words.next().unwrap_or_default());
@@ -59,7 +59,7 @@ fn convert_line(source: String, (line, user): (&str, &str), variables: &Variable
     let minute = first_hour.map_or(FIRST_START_MINUTE, |hour| u32::from(hour) * 60) + u32::from(delay);
     let what = "anacron counts its period from the last run, and may wait for mains power or for its other jobs; here it starts at fixed \
                 times. Do not also import the timer or cron job that starts anacron";
-    draft.differences.push(what.to_owned());
+    draft.report_difference(what);
     draft.set_policy("overlap", "skip");
     draft.catch_up();
     convert_random_delay(variables.get("RANDOM_DELAY"), &mut draft);

@@ -3,10 +3,12 @@
 //! It looks for a matching time part by part, from the year to the second. To begin the next day, for example, it adds the difference of
 //! two local times to an instant. Across a gap that leads too far by the length of the gap, and the times between are never looked at.
 
-use crate::clock::{from_unix_second, is_repeated_local_time, to_jiff_timestamp, to_unix_second};
+use crate::clock::{is_repeated_local_time, to_jiff_timestamp};
+use crate::fields::Fields;
 use jiff::civil::DateTime;
 use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use sched_core::Timestamp;
+use sched_core::schedule::{from_unix_seconds, to_unix_seconds};
 
 /// Steps of one search. A trigger that never matches would search to the end of the calendar.
 const SEARCH_STEPS_MAX: usize = 20_000;
@@ -19,14 +21,9 @@ const FIELD_COUNT: usize = 7;
 /// What a trigger matches.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct Trigger {
-    pub(crate) months: u64,
-    pub(crate) days: u64,
+    pub(crate) fields: Fields,
     /// Whether the last day of the month matches.
     pub(crate) last_day: bool,
-    /// Bit 0 is Sunday.
-    pub(crate) weekdays: u64,
-    pub(crate) hours: u64,
-    pub(crate) minutes: u64,
 }
 
 /// A local time, which may not exist.
@@ -50,7 +47,7 @@ impl LocalTime {
                 local.minute().into(),
                 local.second().into(),
             ],
-            again: is_repeated_local_time(zone, from_unix_second(at)),
+            again: is_repeated_local_time(zone, from_unix_seconds(at)),
         }
     }
 
@@ -100,17 +97,17 @@ impl LocalTime {
 impl Trigger {
     /// Returns the first run after an instant.
     pub(crate) fn next_after(&self, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
-        let mut at = LocalTime::from_instant(zone, to_unix_second(after) + 1);
+        let mut at = LocalTime::from_instant(zone, to_unix_seconds(after) + 1);
         let mut look = 0;
         for _ in 0..SEARCH_STEPS_MAX {
             if look == FIELD_COUNT {
-                return at.to_instant(zone).map(from_unix_second);
+                return at.to_instant(zone).map(from_unix_seconds);
             }
             let part = if look < WEEKDAY_POSITION { look } else { look - 1 };
             let found = match look {
                 WEEKDAY_POSITION => {
                     let weekday = at.to_datetime()?.weekday().to_sunday_zero_offset();
-                    (self.weekdays >> weekday & 1 == 1).then_some(at.parts[part])
+                    (self.fields.weekdays.numbers >> weekday & 1 == 1).then_some(at.parts[part])
                 }
                 _ => self.next_matching_value(part, &at),
             };
@@ -133,10 +130,10 @@ impl Trigger {
         let last = at.days_in_month();
         let numbers = match part {
             0 => return Some(at.parts[0]),
-            1 => self.months,
-            2 => self.days & ((1 << (last + 1)) - 1) | u64::from(self.last_day) << last,
-            3 => self.hours,
-            4 => self.minutes,
+            1 => self.fields.months.numbers,
+            2 => self.fields.days.numbers & ((1 << (last + 1)) - 1) | u64::from(self.last_day) << last,
+            3 => self.fields.hours.numbers,
+            4 => self.fields.minutes.numbers,
             _ => 1,
         };
         let rest = numbers >> at.parts[part] << at.parts[part];

@@ -1,13 +1,13 @@
 //! cron-parser, cron, croner and node-cron.
 
-use super::{COMMON_MACROS, expand_macro, split_fields};
+use super::{is_wildcard, split_fields};
 use crate::clock::{self, next_backward_clock_change};
 use crate::expression::{Context, SearchBehavior, Translation, TranslationError};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
-    WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
+    Field, FieldSpec, Fields, HOUR, MONTH_DAY, NATIVE_SYNTAX, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
+    WEEKDAY_WILDCARD_INCLUDES_7,
 };
-use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, from_unix_seconds};
 
 /// Behaviour in which the libraries differ.
 struct LibraryRules {
@@ -22,36 +22,27 @@ struct LibraryRules {
     large_steps: bool,
 }
 
-const SYNTAX_ALLOWING_STEP_WITHOUT_END: SyntaxRules =
-    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
+/// Accepts every form. Each library states where it differs.
+const LENIENT: LibraryRules =
+    LibraryRules { forms: NATIVE_SYNTAX, last: true, workdays: true, repeats: true, large_steps: true };
 const SYNTAX_REFUSING_STEP_WITHOUT_END: SyntaxRules =
-    SyntaxRules { start: StepWithoutEndRule::Refused, ..SYNTAX_ALLOWING_STEP_WITHOUT_END };
+    SyntaxRules { start: StepWithoutEndRule::Refused, ..NATIVE_SYNTAX };
 
 impl LibraryRules {
     /// Reads five fields, or six with the second first. Returns the texts of the day fields too.
     fn read(&self, text: &str) -> Result<(Fields, String, String), TranslationError> {
-        let text = expand_macro(text, &COMMON_MACROS);
+        let text = expand_cron_macro(text);
         let with_second = match text.split_ascii_whitespace().count() {
             5 => format!("0 {text}"),
-            _ => text,
+            _ => text.to_owned(),
         };
-        let [second, minute, hour, day, month, weekday] = split_fields(&with_second)?;
-        let field = |unit: &FieldSpec, text: &str| self.parse_field(unit, text);
-        let fields = Fields {
-            seconds: field(&SECOND, second)?,
-            ..Fields::from_five_fields(
-                field(&MINUTE, minute)?,
-                field(&HOUR, hour)?,
-                field(&MONTH_DAY, day)?,
-                field(&MONTH, month)?,
-                field(&WEEKDAY_WILDCARD_INCLUDES_7, weekday)?,
-            )
-        };
+        let texts @ [.., day, _, weekday] = split_fields::<6>(&with_second)?;
+        let fields = Fields::parse(texts, &WEEKDAY_WILDCARD_INCLUDES_7, |unit, text| self.parse_field(unit, text))?;
         Ok((fields, day.to_owned(), weekday.to_owned()))
     }
 
     fn parse_field(&self, unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
-        let mut field = unit.field_from_bits("", 0);
+        let mut field = Field::default();
         for item in text.split(',') {
             let size =
                 u32::from(unit.end.min(unit.least + 59) - unit.least) + u32::from(*unit != WEEKDAY_WILDCARD_INCLUDES_7);
@@ -87,27 +78,16 @@ impl LibraryRules {
             }
             (WEEKDAY_WILDCARD_INCLUDES_7, day) if self.last && day.contains('#') => {
                 let (day, nth) = day.split_once('#').unwrap_or_default();
-                let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
-                Some(format!("{}#{}", number(day)?, nth.ok_or_else(|| unit.invalid_value_error(item))?))
+                Some(format!("{}#{}", number(day)?, unit.parse_nth(nth, item)?))
             }
             _ => None,
         })
     }
 }
 
-fn is_wildcard(text: &str) -> bool {
-    matches!(text, "*" | "?")
-}
-
 /// Reads an expression of cron-parser.
 pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, TranslationError> {
-    let library = LibraryRules {
-        forms: SYNTAX_ALLOWING_STEP_WITHOUT_END,
-        last: true,
-        workdays: false,
-        repeats: false,
-        large_steps: true,
-    };
+    let library = LibraryRules { workdays: false, repeats: false, ..LENIENT };
     let (mut fields, day, weekday) = library.read(text)?;
     if weekday.contains('#') && weekday.contains([',', '-', '/', 'L']) {
         return Err(TranslationError::Refused(format!("weekday {weekday:?}: `#` stands alone there")));
@@ -122,20 +102,14 @@ pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, Translati
 
 /// Reads an expression of the package `cron`.
 pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
-    let library = LibraryRules {
-        forms: SYNTAX_ALLOWING_STEP_WITHOUT_END,
-        last: false,
-        workdays: false,
-        repeats: true,
-        large_steps: true,
-    };
+    let library = LibraryRules { last: false, workdays: false, ..LENIENT };
     let (mut fields, ..) = library.read(text)?;
     fields.both =
         fields.days.numbers == MONTH_DAY.wildcard_bits() || fields.weekdays.numbers == WEEKDAY.wildcard_bits();
     // A repeated time runs again only if the job also runs in the hour after it, which can be on the next day.
     let again = context.zones.zone(context.zone).is_some_and(|zone| {
         next_backward_clock_change(&zone, context.now).is_some_and(|fold| {
-            let after = clock::to_local_time(&zone, clock::from_unix_second(fold.at + fold.before - fold.after));
+            let after = clock::to_local_time(&zone, from_unix_seconds(fold.at + fold.before - fold.after));
             fields.hours.numbers >> after.hour() & 1 == 1 && (after.hour() != 0 || fields.runs_on_day(after.date()))
         })
     });
@@ -152,13 +126,7 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
 
 /// Reads an expression of croner.
 pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationError> {
-    let library = LibraryRules {
-        forms: SYNTAX_REFUSING_STEP_WITHOUT_END,
-        last: true,
-        workdays: true,
-        repeats: true,
-        large_steps: false,
-    };
+    let library = LibraryRules { forms: SYNTAX_REFUSING_STEP_WITHOUT_END, large_steps: false, ..LENIENT };
     // A `+` before the weekday makes both day fields necessary.
     let (before, weekday) = text.rsplit_once(' ').unwrap_or(("", text));
     let both = weekday.starts_with('+');
@@ -182,10 +150,7 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
 pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let library = LibraryRules {
         forms: SyntaxRules { reversed: ReversedRange::Round, ..SYNTAX_REFUSING_STEP_WITHOUT_END },
-        last: true,
-        workdays: true,
-        repeats: true,
-        large_steps: true,
+        ..LENIENT
     };
     let (fields, ..) = library.read(text)?;
     // The offset is that of the instant at which a clock of UTC shows the local time.

@@ -1,17 +1,16 @@
 //! Quartz and Spring.
 
-use super::split_fields;
+use super::{leading_names, split_fields};
 use crate::expression::{ScheduleForm, SearchBehavior, Translation, TranslationError};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
-    WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, NATIVE_SYNTAX, ReversedRange, SECOND, STAR_ONLY_SYNTAX,
+    SyntaxRules, WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
 const DST_HANDLING: (SkippedTimePolicy, RepeatedTimePolicy) = (SkippedTimePolicy::Skip, RepeatedTimePolicy::Second);
 
-const QUARTZ_SYNTAX: SyntaxRules =
-    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Round };
+const QUARTZ_SYNTAX: SyntaxRules = SyntaxRules { reversed: ReversedRange::Round, ..NATIVE_SYNTAX };
 
 /// Reads an expression of Quartz: six fields from the second on, and possibly a year.
 pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationError> {
@@ -23,9 +22,7 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
         let what = "exactly one of the day of the month and the weekday must be `?` there";
         return Err(TranslationError::Refused(what.to_owned()));
     }
-    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
-        Ok(unit.field_from_bits(text, parse_quartz_list(unit, text)?))
-    };
+    let field = |unit: &FieldSpec, text: &str| unit.parse_list(text, parse_quartz_list_item);
     let mut fields = Fields {
         seconds: field(&SECOND, second)?,
         years: check_quartz_years(year)?,
@@ -53,12 +50,7 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
         fields.weekdays = WEEKDAY.field_from_bits("", 1 << 5);
         written.push(fields.to_native_cron()?);
     }
-    Ok(Translation {
-        form: ScheduleForm::Cron(written, DST_HANDLING),
-        zone: None,
-        answers: SearchBehavior::LaterOnTheClock,
-        pool: Vec::new(),
-    })
+    Ok(Translation { answers: SearchBehavior::LaterOnTheClock, ..ScheduleForm::Cron(written, DST_HANDLING).into() })
 }
 
 fn parse_quartz_list(unit: &FieldSpec, text: &str) -> Result<u64, TranslationError> {
@@ -70,13 +62,7 @@ fn parse_quartz_list(unit: &FieldSpec, text: &str) -> Result<u64, TranslationErr
 fn parse_quartz_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
-        let names: Vec<&str> = item.splitn(3, |c: char| !is_letter(c)).collect();
-        return match names[..] {
-            [first, last, ..] if item[first.len()..].starts_with('-') => {
-                unit.parse_item(&format!("{first}-{last}"), QUARTZ_SYNTAX)
-            }
-            _ => unit.parse_item(names[0], QUARTZ_SYNTAX),
-        };
+        return unit.parse_item(leading_names(item), QUARTZ_SYNTAX);
     }
     let step = item.split_once('/').and_then(|(_, step)| step.parse::<u32>().ok());
     if item.contains(is_letter) || step.is_some_and(|step| step > unit.most.into()) {
@@ -114,8 +100,7 @@ fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     }
     if let Some((before, rest)) = text.split_once('#') {
         let (nth, others) = rest.split_once(',').unwrap_or((rest, ""));
-        let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
-        let nth = nth.ok_or_else(|| WEEKDAY.invalid_value_error(text))?;
+        let nth = WEEKDAY.parse_nth(nth, text)?;
         // Of several days, only the first one counts.
         let days = parse_quartz_list(&weekdays, [before, others].join(",").trim_matches(','))? >> 1;
         return Ok(Field::from_special_forms(format!("{}#{nth}", days.trailing_zeros())));
@@ -140,22 +125,19 @@ fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
 
 /// Reads an expression of Spring: six fields from the second on.
 pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationError> {
-    const SPRING_SYNTAX: SyntaxRules =
-        SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
-    const SPRING_DAY_SYNTAX: SyntaxRules = SyntaxRules { open: "*?", ..SPRING_SYNTAX };
     // Days count from 0, which no month has.
     let from_0 = FieldSpec { least: 0, ..MONTH_DAY };
     let [second, minute, hour, day, month, weekday] = split_fields(text)?;
-    let mut days = from_0.parse_field(day, SPRING_DAY_SYNTAX)?;
+    let mut days = from_0.parse_field(day, NATIVE_SYNTAX)?;
     days.numbers &= MONTH_DAY.wildcard_bits();
     let fields = Fields {
-        seconds: SECOND.parse_field(second, SPRING_SYNTAX)?,
+        seconds: SECOND.parse_field(second, STAR_ONLY_SYNTAX)?,
         ..Fields::from_five_fields(
-            MINUTE.parse_field(minute, SPRING_SYNTAX)?,
-            HOUR.parse_field(hour, SPRING_SYNTAX)?,
+            MINUTE.parse_field(minute, STAR_ONLY_SYNTAX)?,
+            HOUR.parse_field(hour, STAR_ONLY_SYNTAX)?,
             days,
-            MONTH.parse_field(month, SPRING_SYNTAX)?,
-            WEEKDAY_WILDCARD_INCLUDES_7.parse_field(weekday, SPRING_DAY_SYNTAX)?,
+            MONTH.parse_field(month, STAR_ONLY_SYNTAX)?,
+            WEEKDAY_WILDCARD_INCLUDES_7.parse_field(weekday, NATIVE_SYNTAX)?,
         )
     };
     Ok(Translation { answers: SearchBehavior::LaterOnTheClock, ..fields.to_translation(DST_HANDLING)? })

@@ -1,28 +1,24 @@
 //! APScheduler, Celery and croniter.
 
 use super::apscheduler::Trigger;
-use super::{COMMON_MACROS, expand_macro, split_fields};
+use super::{is_wildcard, leading_names, split_fields};
 use crate::expression::{SearchBehavior, Translation, TranslationError};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
-    WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, range_bits,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, STAR_ONLY_SYNTAX, StepWithoutEndRule,
+    SyntaxRules, WEEKDAY, WEEKDAY_SUNDAY_0_OR_7,
 };
-use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, range_bits};
 
 /// Reads what `CronTrigger.from_crontab` takes.
 pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, TranslationError> {
     let [minute, hour, day, month, weekday] = split_fields(text)?;
     // Monday is 0.
     let monday = FieldSpec { names: &["mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY };
-    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
-        let items = text.split(',').map(|item| parse_apscheduler_list_item(unit, item));
-        let numbers = items.into_iter().try_fold(0, |bits, item| Ok(bits | item?))?;
-        Ok(unit.field_from_bits(text, numbers))
-    };
+    let field = |unit: &FieldSpec, text: &str| unit.parse_list(text, parse_apscheduler_list_item);
     let last_day = day.split(',').any(|item| item.eq_ignore_ascii_case("last"));
     let days: Vec<&str> = day.split(',').filter(|item| !item.eq_ignore_ascii_case("last")).collect();
     let mut days = match &days[..] {
-        [] => MONTH_DAY.field_from_bits("", 0),
+        [] => Field::default(),
         some => field(&MONTH_DAY, &some.join(","))?,
     };
     if last_day {
@@ -33,14 +29,7 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
     let weekdays = WEEKDAY.field_from_bits(names, (from_monday << 1 | from_monday >> 6) & WEEKDAY.wildcard_bits());
     let fields =
         Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays);
-    let trigger = Trigger {
-        months: fields.months.numbers,
-        days: fields.days.numbers,
-        last_day,
-        weekdays: fields.weekdays.numbers,
-        hours: fields.hours.numbers,
-        minutes: fields.minutes.numbers,
-    };
+    let trigger = Box::new(Trigger { fields: fields.clone(), last_day });
     Ok(Translation {
         answers: SearchBehavior::Trigger(trigger),
         ..fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::Both))?
@@ -49,24 +38,16 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
 
 /// Reads an item of a list. Text after a range of names is ignored, and any step must fit its range.
 fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
-    const SYNTAX_RULES: SyntaxRules =
-        SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
     let (range, step) = item.split_once('/').unwrap_or((item, "1"));
     let is_letter = |c: char| c.is_ascii_alphabetic();
     if item.starts_with(is_letter) {
-        let names: Vec<&str> = item.splitn(3, |c: char| !is_letter(c)).take(2).collect();
-        return match names[..] {
-            [first, last] if !last.is_empty() && item[first.len()..].starts_with('-') => {
-                unit.parse_item(&format!("{first}-{last}"), SYNTAX_RULES)
-            }
-            _ => unit.parse_item(names[0], SYNTAX_RULES),
-        };
+        return unit.parse_item(leading_names(item).trim_end_matches('-'), STAR_ONLY_SYNTAX);
     }
     if item.contains(is_letter) {
         return Err(unit.invalid_value_error(item));
     }
-    let numbers = unit.parse_item(item, SYNTAX_RULES)?;
-    let whole = unit.parse_item(&format!("{range}/1"), SYNTAX_RULES)?;
+    let numbers = unit.parse_item(item, STAR_ONLY_SYNTAX)?;
+    let whole = unit.parse_item(&format!("{range}/1"), STAR_ONLY_SYNTAX)?;
     let length = 63 - whole.leading_zeros() - whole.trailing_zeros();
     match step.parse::<u32>() {
         Ok(step) if item.contains('/') && step > length => Err(unit.invalid_value_error(item)),
@@ -79,11 +60,11 @@ pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationErr
     const SYNTAX_RULES: SyntaxRules =
         SyntaxRules { open: "*", start: StepWithoutEndRule::Refused, reversed: ReversedRange::Round };
     let mut fields = Fields::from_five_fields(
-        MINUTE.field_from_bits("*", MINUTE.wildcard_bits()),
-        HOUR.field_from_bits("*", HOUR.wildcard_bits()),
-        MONTH_DAY.field_from_bits("*", MONTH_DAY.wildcard_bits()),
-        MONTH.field_from_bits("*", MONTH.wildcard_bits()),
-        WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits()),
+        MINUTE.wildcard(),
+        HOUR.wildcard(),
+        MONTH_DAY.wildcard(),
+        MONTH.wildcard(),
+        WEEKDAY.wildcard(),
     );
     let inner = text.strip_prefix("crontab(").and_then(|rest| rest.strip_suffix(')'));
     for (name, value) in parse_keyword_arguments(inner.unwrap_or(text))? {
@@ -131,32 +112,19 @@ fn abbreviate_weekdays(text: &str) -> String {
 
 /// Reads an expression of croniter. A sixth field is the second, a seventh one the year.
 pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationError> {
-    let text = expand_macro(text, &COMMON_MACROS).to_ascii_lowercase();
+    let text = expand_cron_macro(text).to_ascii_lowercase();
     let complete = match text.split_ascii_whitespace().count() {
         5 => format!("{text} 0 *"),
         6 => format!("{text} *"),
         _ => text,
     };
     let [minute, hour, day, month, weekday, second, year] = split_fields(&complete)?;
-    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
-        let mut field = unit.field_from_bits("", 0);
-        for item in text.split(',') {
-            field.add(parse_croniter_list_item(unit, item, text)?);
-        }
-        Ok(field)
-    };
-    let is_open = |text: &str| matches!(text, "*" | "?");
+    let field =
+        |unit: &FieldSpec, text: &str| text.split(',').map(|item| parse_croniter_list_item(unit, item, text)).collect();
     let fields = Fields {
-        seconds: field(&SECOND, second)?,
-        both: is_open(day) || is_open(weekday),
+        both: is_wildcard(day) || is_wildcard(weekday),
         years: (year != "*").then(|| year.to_owned()),
-        ..Fields::from_five_fields(
-            field(&MINUTE, minute)?,
-            field(&HOUR, hour)?,
-            field(&MONTH_DAY, day)?,
-            field(&MONTH, month)?,
-            field(&WEEKDAY, weekday)?,
-        )
+        ..Fields::parse([second, minute, hour, day, month, weekday], &WEEKDAY, field)?
     };
     let gap = match fields.hours.numbers == HOUR.wildcard_bits() {
         true => SkippedTimePolicy::Skip,
@@ -172,19 +140,14 @@ fn parse_croniter_list_item(unit: &FieldSpec, item: &str, list: &str) -> Result<
         _ => unit.parse_number(text),
     };
     match *unit {
-        MONTH_DAY | WEEKDAY if list == "?" => return Ok(unit.field_from_bits("*", unit.wildcard_bits())),
+        MONTH_DAY | WEEKDAY if list == "?" => return Ok(unit.wildcard()),
         MONTH_DAY if item == "l" => return Ok(Field::from_special_forms("L")),
         MONTH_DAY if list == item && item.len() > 1 && (item.starts_with('w') || item.ends_with('w')) => {
             return Ok(Field::from_special_forms(format!("{}W", number(item.trim_matches('w'))?)));
         }
         WEEKDAY if item.contains('#') => {
             let (day, nth) = item.split_once('#').unwrap_or_default();
-            let nth = nth.parse::<u8>().ok().filter(|nth| (1..=5).contains(nth));
-            return Ok(Field::from_special_forms(format!(
-                "{}#{}",
-                number(day)?,
-                nth.ok_or_else(|| unit.invalid_value_error(item))?
-            )));
+            return Ok(Field::from_special_forms(format!("{}#{}", number(day)?, unit.parse_nth(nth, item)?)));
         }
         WEEKDAY if item.starts_with('l') => return Ok(Field::from_special_forms(format!("{}L", number(&item[1..])?))),
         _ => {}

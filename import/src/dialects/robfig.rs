@@ -1,14 +1,12 @@
 //! robfig/cron for Go: Kubernetes and Dkron.
 
-use super::{COMMON_MACROS, expand_macro, split_fields};
+use super::split_fields;
 use crate::expression::{Context, Translation, TranslationError, non_cron_translation};
-use crate::fields::{
-    Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules, WEEKDAY,
+use crate::fields::{Fields, NATIVE_SYNTAX, WEEKDAY};
+use sched_core::schedule::{
+    RepeatedTimePolicy, Schedule, SkippedTimePolicy, expand_cron_macro, from_unix_seconds, parse_duration,
+    to_unix_seconds,
 };
-use sched_core::schedule::{RepeatedTimePolicy, Schedule, SkippedTimePolicy, parse_duration};
-
-const ROBFIG_SYNTAX: SyntaxRules =
-    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
 
 /// Reads an expression of five fields, or of Dkron's six, whose first one is the second.
 pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Result<Translation, TranslationError> {
@@ -33,26 +31,19 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
             _ => {}
         }
     }
-    let has_seconds = is_dkron && !COMMON_MACROS.contains(&text);
-    let text = expand_macro(text, &COMMON_MACROS);
+    let has_seconds = is_dkron && expand_cron_macro(text) == text;
+    let text = expand_cron_macro(text);
     let (second, rest) = match has_seconds {
-        true => text.split_once(' ').unwrap_or((&text, "")),
-        false => ("0", text.as_str()),
+        true => text.split_once(' ').unwrap_or((text, "")),
+        false => ("0", text),
     };
     let [minute, hour, day, month, weekday] = split_fields(rest)?;
     // A wildcard with a step above 1 restricts.
     let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
-    let fields = Fields {
-        seconds: SECOND.parse_field(second, ROBFIG_SYNTAX)?,
-        both: is_open(day) || is_open(weekday),
-        ..Fields::from_five_fields(
-            MINUTE.parse_field(minute, ROBFIG_SYNTAX)?,
-            HOUR.parse_field(hour, ROBFIG_SYNTAX)?,
-            MONTH_DAY.parse_field(day, ROBFIG_SYNTAX)?,
-            MONTH.parse_field(month, ROBFIG_SYNTAX)?,
-            WEEKDAY.parse_field(weekday, ROBFIG_SYNTAX)?,
-        )
-    };
+    let mut fields = Fields::parse([second, minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
+        unit.parse_field(text, NATIVE_SYNTAX)
+    })?;
+    fields.both = is_open(day) || is_open(weekday);
     fields.to_translation((SkippedTimePolicy::Skip, RepeatedTimePolicy::Both))
 }
 
@@ -62,8 +53,5 @@ fn translate_interval(text: &str, context: &Context<'_>) -> Result<Translation, 
         Ok(ms) if !text.contains(['d', 'w', 'P', 'p']) => (ms / 1000).max(1) * 1000,
         _ => return Err(TranslationError::Refused(format!("{text:?} is not a duration there"))),
     };
-    Ok(non_cron_translation(Schedule::Every {
-        every_ms,
-        anchor: crate::clock::from_unix_second(crate::clock::to_unix_second(context.now)),
-    }))
+    Ok(non_cron_translation(Schedule::Every { every_ms, anchor: from_unix_seconds(to_unix_seconds(context.now)) }))
 }

@@ -1,39 +1,30 @@
 //! fugit for Ruby and cron-expression for PHP.
 
-use super::{COMMON_MACROS, expand_macro, split_fields};
-use crate::clock::{next_backward_clock_change, next_forward_clock_change};
+use super::{is_wildcard, split_fields};
+use crate::clock::{from_jiff, next_backward_clock_change, next_forward_clock_change};
 use crate::expression::{
     Context, FUGIT_FIRST_WEEK, ScheduleForm, SearchBehavior, Translation, TranslationError, WeekFilter,
 };
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
-    WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, WEEKDAY_WILDCARD_INCLUDES_7, range_bits,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, STAR_ONLY_SYNTAX, SyntaxRules,
+    WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, WEEKDAY_WILDCARD_INCLUDES_7,
 };
-use sched_core::Timestamp;
-use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy};
+use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, expand_cron_macro, range_bits};
 
-const FUGIT_SYNTAX: SyntaxRules =
-    SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Round };
+const FUGIT_SYNTAX: SyntaxRules = SyntaxRules { reversed: ReversedRange::Round, ..STAR_ONLY_SYNTAX };
 
 /// Reads an expression of fugit: five fields, or six with the second first, and possibly a zone.
 pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
-    let text =
-        expand_macro(text, &["@yearly", "@annually", "@monthly", "@weekly", "@daily", "@midnight", "@noon", "@hourly"]);
+    let text = if text == "@noon" { "0 12 * * *" } else { expand_cron_macro(text) };
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
-    let named = words.last().filter(|word| words.len() > 5 && context.zones.zone(word).is_some());
-    let zone = named.map(|zone| (*zone).to_owned());
-    if zone.is_some() {
-        words.pop();
-    }
+    let may_have_zone = words.len() > 5;
+    let zone = words.pop_if(|word| may_have_zone && context.zones.zone(word).is_some()).map(str::to_owned);
     if words.len() == 5 {
         words.insert(0, "0");
     }
     let words = words.join(" ");
     let [second, minute, hour, day, month, weekday] = split_fields(&words)?;
-    let mut days = MONTH_DAY.field_from_bits("", 0);
-    for item in day.split(',') {
-        days.add(parse_fugit_month_day(item)?);
-    }
+    let days: Field = day.split(',').map(parse_fugit_month_day).collect::<Result<_, _>>()?;
     let months = parse_fugit_field(&MONTH, month)?;
     // Only months that have one of the days remain, even if a weekday is enough.
     let longest = |month: u8| match month {
@@ -62,7 +53,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
             hours,
             days,
             months,
-            field.unwrap_or_else(|| WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits())),
+            field.unwrap_or_else(|| WEEKDAY.wildcard()),
         )
     };
     let fold = fugit_repeated_time_policy(&fields, zone.as_deref(), context);
@@ -73,7 +64,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
     for (weekday, nth) in back {
         // The second last Friday is the Friday among the days from 13 to 7 before the last one.
         let days = (7 * (nth - 1)..7 * nth).filter(|day| *day <= 30);
-        let days = Field { special: days.map(|day| format!("L-{day}")).collect(), ..MONTH_DAY.field_from_bits("", 0) };
+        let days = Field { special: days.map(|day| format!("L-{day}")).collect(), ..Field::default() };
         let fields = Fields { days, weekdays: WEEKDAY.field_from_bits("", 1 << weekday), both: true, ..fields.clone() };
         written.push(fields.to_native_cron()?);
     }
@@ -117,7 +108,7 @@ struct Weekdays {
 }
 
 fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
-    let mut field = WEEKDAY.field_from_bits("", 0);
+    let mut field = Field::default();
     let mut nths: Vec<(u8, i8)> = Vec::new();
     let mut weeks = Vec::new();
     // A star adds nothing; if nothing else does, every day is allowed.
@@ -231,7 +222,7 @@ fn nth_week_schedule(
     let start = start.ok_or_else(|| TranslationError::Refused(format!("{name:?} is not a known time zone")))?;
     Ok(Schedule::Rrule {
         rules,
-        dtstart: Timestamp::from_millis(start.timestamp().as_millisecond()),
+        dtstart: from_jiff(start.timestamp()),
         rdates: Vec::new(),
         exdates: Vec::new(),
         zone: name.to_owned(),
@@ -241,24 +232,22 @@ fn nth_week_schedule(
 
 /// Reads an expression of cron-expression, which is asked every minute whether it is due.
 pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
-    let text = expand_macro(text, &COMMON_MACROS);
-    let [minute, hour, day, month, weekday] = split_fields(&text)?;
+    let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
     if day.contains(',') && day.contains(['L', 'W']) {
         return Err(MONTH_DAY.invalid_value_error(day));
     }
     let field = |unit: &FieldSpec, text: &str| parse_php_field(unit, text).map(|(field, _)| field);
     let (mut days, days_fail) = parse_php_field(&MONTH_DAY, day)?;
     let (mut weekdays, weekdays_fail) = parse_php_field(&PHP_WEEKDAY, weekday)?;
-    let is_open = |text: &str| matches!(text, "*" | "?");
-    let mut both = is_open(day) || is_open(weekday);
+    let mut both = is_wildcard(day) || is_wildcard(weekday);
     // Where one day field fails, the other one is not enough.
     if !both && (days_fail || weekdays_fail) {
         both = true;
         if !days_fail {
-            days = MONTH_DAY.field_from_bits("*", MONTH_DAY.wildcard_bits());
+            days = MONTH_DAY.wildcard();
         }
         if !weekdays_fail {
-            weekdays = WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits());
+            weekdays = WEEKDAY.wildcard();
         }
     }
     let fields = Fields {

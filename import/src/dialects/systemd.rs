@@ -1,50 +1,39 @@
 //! Calendar events of systemd: the `OnCalendar` of a timer.
 
-use crate::expression::{Context, SearchBehavior, Translation, TranslationError, cron_translation};
+use crate::expression::{Context, ScheduleForm, SearchBehavior, Translation, TranslationError};
 use crate::fields::{
-    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, StepWithoutEndRule, SyntaxRules,
-    WEEKDAY,
+    Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, SECOND, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
-const SYSTEMD_SYNTAX: SyntaxRules =
-    SyntaxRules { open: "*", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
-
-/// Words that stand for an expression, as in calendarspec.c of systemd. It keeps a misspelled one for old units.
-const SHORTHANDS: [(&str, &str); 13] = [
-    ("minutely", "*-*-* *:*:00"),
-    ("hourly", "*-*-* *:00:00"),
-    ("daily", "*-*-* 00:00:00"),
-    ("weekly", "Mon *-*-* 00:00:00"),
-    ("monthly", "*-*-01 00:00:00"),
-    ("quarterly", "*-01,04,07,10-01 00:00:00"),
-    ("semiannually", "*-01,07-01 00:00:00"),
-    ("semi-annually", "*-01,07-01 00:00:00"),
-    ("biannually", "*-01,07-01 00:00:00"),
-    ("bi-annually", "*-01,07-01 00:00:00"),
-    ("yearly", "*-01-01 00:00:00"),
-    ("annually", "*-01-01 00:00:00"),
-    ("anually", "*-01-01 00:00:00"),
-];
+/// Returns the expression that a word stands for, as in calendarspec.c of systemd, which keeps `anually` for old units.
+fn expand_shorthand(word: &str) -> &str {
+    match word.to_ascii_lowercase().as_str() {
+        "minutely" => "*-*-* *:*:00",
+        "hourly" => "*-*-* *:00:00",
+        "daily" => "*-*-* 00:00:00",
+        "weekly" => "Mon *-*-* 00:00:00",
+        "monthly" => "*-*-01 00:00:00",
+        "quarterly" => "*-01,04,07,10-01 00:00:00",
+        "semiannually" | "semi-annually" | "biannually" | "bi-annually" => "*-01,07-01 00:00:00",
+        "yearly" | "annually" | "anually" => "*-01-01 00:00:00",
+        _ => word,
+    }
+}
 
 /// Reads `[weekdays] [[year-]month-day] [hour:minute[:second]] [zone]`.
 pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let refused = |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
-    let zone = words.last().filter(|word| words.len() > 1 && context.zones.zone(word).is_some());
-    let zone = zone.map(|zone| (*zone).to_owned());
-    if zone.is_some() {
-        words.pop();
-    }
-    if let [word] = words[..]
-        && let Some((_, expanded)) = SHORTHANDS.iter().find(|(name, _)| name.eq_ignore_ascii_case(word))
-    {
-        words = expanded.split(' ').collect();
+    let may_have_zone = words.len() > 1;
+    let zone = words.pop_if(|word| may_have_zone && context.zones.zone(word).is_some()).map(str::to_owned);
+    if let [word] = words[..] {
+        words = expand_shorthand(word).split(' ').collect();
     }
     let mut words = words.into_iter().peekable();
     let weekdays = match words.next_if(|word| word.starts_with(|c: char| c.is_ascii_alphabetic())) {
         Some(weekdays) => read_weekdays(weekdays)?,
-        None => WEEKDAY.field_from_bits("*", WEEKDAY.wildcard_bits()),
+        None => WEEKDAY.wildcard(),
     };
     let date = words.next_if(|word| word.contains(['-', '~'])).unwrap_or("*-*-*");
     let time = words.next().unwrap_or("0:0:0");
@@ -83,7 +72,7 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
         zone,
         answers: SearchBehavior::PassOfQuestion,
         pool: vec![written.clone()],
-        ..cron_translation(written, (SkippedTimePolicy::Skip, RepeatedTimePolicy::First))
+        form: ScheduleForm::Cron(vec![written], (SkippedTimePolicy::Skip, RepeatedTimePolicy::First)),
     })
 }
 
@@ -93,9 +82,8 @@ fn simplify_last_weekday(mut fields: Fields) -> Fields {
         fields.days.special.iter().map(String::as_str).eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
     if is_last_week && fields.weekdays.numbers != WEEKDAY.wildcard_bits() {
         let days = (0..7).filter(|day| fields.weekdays.numbers >> day & 1 == 1);
-        fields.weekdays =
-            Field { special: days.map(|day| format!("{day}L")).collect(), ..WEEKDAY.field_from_bits("", 0) };
-        fields.days = MONTH_DAY.field_from_bits("*", MONTH_DAY.wildcard_bits());
+        fields.weekdays = Field { special: days.map(|day| format!("{day}L")).collect(), ..Field::default() };
+        fields.days = MONTH_DAY.wildcard();
     }
     fields
 }
@@ -123,7 +111,7 @@ fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
 /// Reads a part of a date or a time.
 fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
     if text == "*" {
-        return Ok(unit.field_from_bits(text, unit.wildcard_bits()));
+        return Ok(unit.wildcard());
     }
     let text = text.replace("..", "-");
     for item in text.split(',') {
@@ -138,7 +126,7 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
             return Err(unit.invalid_value_error(item));
         }
     }
-    unit.parse_field(&text, SYSTEMD_SYNTAX)
+    unit.parse_field(&text, STAR_ONLY_SYNTAX)
 }
 
 /// Reads days that count from the end of the month: `1` is the last one. A step without an end goes on to the last day.
@@ -155,13 +143,13 @@ fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
                 }
                 (1..=first).rev().step_by(step.into()).fold(0, |bits, day| bits | 1u64 << day)
             }
-            _ => back.parse_item(item, SyntaxRules { open: "", ..SYSTEMD_SYNTAX })?,
+            _ => back.parse_item(item, SyntaxRules { open: "", ..STAR_ONLY_SYNTAX })?,
         };
     }
     let back = (0..28).filter(|back| days >> (back + 1) & 1 == 1);
     Ok(Field {
         special: back.map(|back| if back == 0 { "L".to_owned() } else { format!("L-{back}") }).collect(),
-        ..MONTH_DAY.field_from_bits("", 0)
+        ..Field::default()
     })
 }
 

@@ -1,12 +1,12 @@
 //! The crons of Unix: Debian's, cronie, BusyBox.
 
-use super::{COMMON_MACROS, expand_macro, split_fields};
+use super::split_fields;
 use crate::expression::{ScheduleForm, Translation, TranslationError};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
     WEEKDAY_SUNDAY_0_OR_7,
 };
-use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
+use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro};
 
 /// Reads an expression of Debian's cron or cronie. cronie takes `CRON_TZ=Zone` before it, for the variable of the lines above.
 pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation, TranslationError> {
@@ -23,31 +23,12 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
             ..read
         });
     }
-    let text = expand_macro(text, &COMMON_MACROS);
-    let [minute, hour, day, month, weekday] = split_fields(&text)?;
-    let field = |unit: &FieldSpec, text: &str| {
-        let mut field: Option<Field> = None;
-        for item in text.split(',') {
-            let item = parse_vixie_list_item(unit, item, is_debian)?;
-            match &mut field {
-                Some(field) => field.add(item),
-                None => field = Some(item),
-            }
-        }
-        field.ok_or_else(|| unit.invalid_value_error(text))
-    };
-    let (minutes, hours) = (field(&MINUTE, minute)?, field(&HOUR, hour)?);
-    let fields = Fields {
-        // A field that begins with a star restricts nothing, whatever follows.
-        both: day.starts_with('*') || weekday.starts_with('*'),
-        ..Fields::from_five_fields(
-            minutes,
-            hours,
-            field(&MONTH_DAY, day)?,
-            field(&MONTH, month)?,
-            field(&WEEKDAY_SUNDAY_0_OR_7, weekday)?,
-        )
-    };
+    let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
+    let mut fields = Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY_SUNDAY_0_OR_7, |unit, text| {
+        text.split(',').map(|item| parse_vixie_list_item(unit, item, is_debian)).collect()
+    })?;
+    // A field that begins with a star restricts nothing, whatever follows.
+    fields.both = day.starts_with('*') || weekday.starts_with('*');
     let clock = if minute.starts_with('*') || hour.starts_with('*') {
         (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)
     } else {
@@ -76,15 +57,10 @@ fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Resul
 
 /// Reads an expression of BusyBox. Its fields are rings: a range that ends before it starts goes round.
 pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationError> {
-    let text = expand_macro(text, &COMMON_MACROS);
-    let [minute, hour, day, month, weekday] = split_fields(&text)?;
+    let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
     // Days count from 0, which no month has.
     let days = FieldSpec { least: 0, ..MONTH_DAY };
-    let field = |unit: &FieldSpec, text: &str| -> Result<Field, TranslationError> {
-        let mut items = text.split(',').map(|item| parse_busybox_list_item(unit, item));
-        let numbers = items.try_fold(0, |bits, item| item.map(|item| bits | item))?;
-        Ok(unit.field_from_bits(text, numbers))
-    };
+    let field = |unit: &FieldSpec, text: &str| unit.parse_list(text, parse_busybox_list_item);
     let mut days = field(&days, day)?;
     days.numbers &= MONTH_DAY.wildcard_bits();
     let weekdays = field(&WEEKDAY, weekday)?;

@@ -240,7 +240,7 @@ impl Command {
     }
 
     pub(super) fn splits_variable(&self) -> bool {
-        self.arguments.iter().flatten().any(|piece| matches!(piece, WordPart::Words(_)))
+        self.variables().any(|(_, is_split)| is_split)
     }
 
     /// Writes the command for a shell, which replaces the variables and nothing else. If a setting that gives a variable its value was left

@@ -51,7 +51,7 @@ pub(super) fn convert_service(
         ));
     }
     if let Some(user) = &lesser_user {
-        draft.differences.push(format!(
+        draft.report_difference(format!(
             "runs as root for its commands with the prefix + or !, which get root's HOME, USER, LOGNAME and groups; runuser starts the others as {user}"
         ));
     }
@@ -127,7 +127,7 @@ fn check_variables(unit: &Unit, command: &Command, env: &Variables, draft: &mut 
             }
             let what = format!("{what}; runs fail until the task sets it");
             if !draft.differences.contains(&what) {
-                draft.differences.push(what);
+                draft.report_difference(what);
             }
         }
     }
@@ -147,8 +147,7 @@ fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft)
         _ => {}
     }
     if !is_oneshot && count("ExecStartPost") > 0 {
-        let what = "ExecStartPost runs beside ExecStart there; here after its successful end";
-        draft.differences.push(what.to_owned());
+        draft.report_difference("ExecStartPost runs beside ExecStart there; here after its successful end");
     }
     // A oneshot service is active while it starts; any other one has started at once.
     let names: &[&str] = if is_oneshot { &["TimeoutSec", "TimeoutStartSec"] } else { &["RuntimeMaxSec"] };
@@ -158,8 +157,7 @@ fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft)
     if let Some(ms @ 1..) = unit.parse_synonyms("Service", names, parse) {
         draft.set_policy("time_limit", &format_duration(ms));
         if commands.len() > 1 {
-            let what = "its time limit is for one command there; here for all together";
-            draft.differences.push(what.to_owned());
+            draft.report_difference("its time limit is for one command there; here for all together");
         }
     }
     unit.accept_off("Service", "RemainAfterExit");
@@ -173,7 +171,7 @@ fn report_commands(commands: &[(&str, Command)], env: &Variables, draft: &mut Jo
             draft.left_out.push(format!("the prefix @, which gives a process the name {name:?}"));
         }
         if !command.program.contains('/') && env.get("PATH").is_some_and(|path| path != PATH) {
-            draft.differences.push(format!(
+            draft.report_difference(format!(
                 "{} is looked up in the PATH of its service; there, in that of systemd",
                 command.program
             ));
@@ -184,8 +182,9 @@ fn report_commands(commands: &[(&str, Command)], env: &Variables, draft: &mut Jo
 fn read_user(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> Result<Option<String>, String> {
     if let Manager::User(user) = specifiers.manager {
         let user = user.ok_or("is a unit of a user whom its path does not name; --user names the user")?;
-        let what = "is a unit of a user: here it has no session, so XDG_RUNTIME_DIR and the bus are missing, and it runs without a login";
-        draft.differences.push(what.to_owned());
+        draft.report_difference(
+            "is a unit of a user: here it has no session, so XDG_RUNTIME_DIR and the bus are missing, and it runs without a login",
+        );
         return Ok(Some(user.to_owned()));
     }
     // Such a user does not exist outside its service, and root would have more rights.

@@ -314,7 +314,7 @@ impl Unit {
 
     /// Whether a setting has a value. It does not become understood.
     pub(super) fn has(&self, section: &str, name: &str) -> bool {
-        self.lines(section, &[name]).pop().is_some_and(|line| !line.value.is_empty())
+        self.peek(section, name).is_some_and(|value| !value.is_empty())
     }
 
     /// Returns all that was not understood. Sections other than `[Unit]` and the main one are named.
