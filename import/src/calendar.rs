@@ -23,17 +23,18 @@ use jiff::tz::TimeZone;
 use jiff::{SignedDuration, Span, Unit};
 use line::{DateOrTimeKind, Line, Problem};
 use sched_core::Timestamp;
-use sched_core::schedule::{Interval, Zones};
+use sched_core::schedule::Interval;
 use sched_core::text::truncate_for_message;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use times::{
-    EVENT_OCCURRENCES_MAX, Failure, Series, StepBudget, local_to_instant, to_jiff_timestamp, too_many_times_error,
+    DAY_MS, EVENT_OCCURRENCES_MAX, Failure, Series, StepBudget, epoch_day, local_to_instant, to_jiff_timestamp,
+    too_many_times_error,
 };
 use zone::ZoneResolver;
 
-pub use closed::EventEffect;
+pub use closed::{EventEffect, Events};
+pub use event::{Options, SkippedEntry};
 
 /// Largest file, in bytes: some ten thousand events, some of them with pictures.
 pub const FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -47,64 +48,6 @@ pub const RETENTION_MS: i64 = 366 * DAY_MS;
 const STEPS_PER_OVERRIDE_COMPARISON: u64 = 20;
 /// Assumed maximum length of an event that cannot be read: a year.
 const ASSUMED_EVENT_LENGTH_MAX_MS: i64 = 366 * DAY_MS;
-const DAY_MS: i64 = 86_400_000;
-
-/// Options for reading a file.
-pub struct Options<'a> {
-    /// Time zone data.
-    pub zones: &'a dyn Zones,
-    /// Zone of days and of times without one, by its IANA name. If absent, the file names it.
-    pub zone: Option<&'a str>,
-    /// Events that end before are dropped.
-    pub from: Timestamp,
-    /// Recurring events are expanded up to here.
-    pub until: Timestamp,
-    /// Only events with one of these texts in their summary, categories or description count; empty for all.
-    pub only: &'a [String],
-    /// Events with one of these texts do not count.
-    pub except: &'a [String],
-    /// Limit for the evaluation of recurrence rules, for example [`RECURRENCE_STEPS_MAX`].
-    pub steps: u64,
-}
-
-/// The times of a file's events.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Events {
-    /// Zone of the days, an IANA name.
-    pub zone: String,
-    /// Whether days or local times are in UTC because neither the caller nor the file names a zone.
-    pub assumes_utc: bool,
-    /// Number of events that count, including those that were left out.
-    pub count: usize,
-    /// Entries that could not be read, in the order of the file.
-    pub left_out: Vec<SkippedEntry>,
-    /// Whole days: the first one, and the day after the last.
-    days: Vec<(i32, i32)>,
-    intervals: Vec<Interval>,
-    from: Timestamp,
-    until: Timestamp,
-}
-
-/// Something that was not read.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SkippedEntry {
-    /// Line in the file, from 1.
-    pub line: usize,
-    /// Summary of the event, shortened if it is long.
-    pub summary: String,
-    /// What is wrong, and what would be accepted.
-    pub reason: String,
-}
-
-impl fmt::Display for SkippedEntry {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "line {}", self.line)?;
-        if !self.summary.is_empty() {
-            write!(f, " ({})", self.summary)?;
-        }
-        write!(f, ": {}", self.reason)
-    }
-}
 
 /// Reads the events of a file.
 ///
@@ -599,12 +542,6 @@ fn parse_duration(line: &Line, text: &str) -> Result<Span, Problem> {
         let text = truncate_for_message(text);
         line.problem_at_line(format!("{text:?} is not a duration; expected for example P1D or PT2H30M"))
     })
-}
-
-/// Returns the day of a midnight in UTC, counted from 1970-01-01.
-fn epoch_day(at: Timestamp) -> i32 {
-    // Instants are within the years 1 to 9999.
-    i32::try_from(at.as_millis().div_euclid(DAY_MS)).unwrap_or(i32::MAX)
 }
 
 /// Returns the number of a day, counted from 1970-01-01.

@@ -3,12 +3,15 @@
 //! The place of a file, or the operator, says as whom its jobs run. Its content never does, because its author could then choose root.
 
 mod anacron;
+mod command;
 
+use crate::dialects::Dialect;
 use crate::expression::{Context, Expression, ScheduleForm};
 use crate::origin::Origin;
 use crate::plan::{File, Job, JobDraft, check_names, short_hash};
-use crate::{Dialect, shell};
-use sched_proto::action::{Action, CommandAction};
+use crate::shell;
+use command::{Variables, convert_command, convert_random_delay, split_words};
+use sched_proto::action::Action;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -21,25 +24,6 @@ const USER_JOBS_MAX: usize = 1000;
 const USER_VARIABLES_BYTES_MAX: usize = 512 * 1024;
 /// Folders whose files are programs, which a line of `/etc/crontab` runs.
 const SCRIPT_FOLDERS: [&str; 4] = ["cron.hourly", "cron.daily", "cron.weekly", "cron.monthly"];
-/// Variables that change the mail of a cron.
-const MAIL_VARIABLES: [&str; 4] = ["MAILFROM", "MAILSUBJECT", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"];
-/// Parts of a command whose effect depends on other schedulers of the machine.
-const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
-    (
-        &["/run/systemd/system"],
-        "tests for systemd: on a machine with systemd, a timer usually does its work; import that timer instead",
-    ),
-    (
-        &["anacron"],
-        "depends on anacron: where that is installed, the jobs are in /etc/anacrontab; import either that file or this job",
-    ),
-    (
-        &["/etc/cron.hourly", "/etc/cron.daily", "/etc/cron.weekly", "/etc/cron.monthly"],
-        "many scripts in this folder end at once on a machine with systemd, since timers do their work; import the timers too",
-    ),
-];
-
-type Variables = BTreeMap<String, String>;
 
 /// What the path of a crontab says about its users.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -410,44 +394,6 @@ impl<'a> Crontab<'a> {
     }
 }
 
-fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraft) {
-    match minutes.map(|minutes| (minutes, minutes.parse::<u32>())) {
-        None | Some((_, Ok(0))) => {}
-        Some((_, Ok(minutes))) => {
-            draft.jitter_ms = u64::from(minutes) * 60_000;
-            draft.report_difference(
-                "the random delay is one for all jobs there, until the cron restarts; here each run has its own",
-            );
-        }
-        Some((text, Err(_))) => draft.left_out.push(format!("RANDOM_DELAY={text}")),
-    }
-}
-
-/// Returns the shell that runs a command, and carries over who hears of its failure.
-fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDraft) -> CommandAction {
-    draft.start_once();
-    let addresses = env.get("MAILTO").into_iter().flat_map(|list| list.split(','));
-    for address in addresses.map(str::trim).filter(|address| !address.is_empty()) {
-        draft.mail_on_failure(address);
-    }
-    let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
-    draft.left_out.extend(of_mail.map(|name| format!("the effect of {name} on mails")));
-    let of_machine = MACHINE_DIFFERENCES.iter().filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
-    draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
-    draft.differences.extend(shell::exit_code_differences(command));
-    let dir = env.get("HOME").cloned();
-    let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();
-    CommandAction {
-        argv: vec![shell, "-c".to_owned(), command.to_owned()],
-        env,
-        dir,
-        user: Some(user.to_owned()),
-        // Services that a job restarts stay.
-        keep_processes: true,
-        ..CommandAction::default()
-    }
-}
-
 /// Reads `NAME=value`, with or without quotes and blanks.
 fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
     let (name, value) = line.split_once('=')?;
@@ -470,16 +416,6 @@ fn parse_variable(line: &str, dialect: Dialect) -> Option<(&str, &str)> {
 fn strip_quotes(text: &str) -> &str {
     let inner = ['"', '\''].iter().find_map(|quote| text.strip_prefix(*quote)?.strip_suffix(*quote));
     inner.unwrap_or(text)
-}
-
-/// Splits off the first words.
-fn split_words(text: &str, words: usize) -> (&str, &str) {
-    let mut rest = text;
-    for _ in 0..words {
-        rest = rest.trim_start();
-        rest = &rest[rest.find(char::is_whitespace).unwrap_or(rest.len())..];
-    }
-    (text[..text.len() - rest.len()].trim(), rest.trim_start())
 }
 
 /// Splits a command at its first `%`: the rest is its input, in which `%` ends a line. `\%` is a plain `%`. In the command, Debian's cron

@@ -1,6 +1,5 @@
 //! The expressions of each system, read by its own rules.
 
-pub(crate) mod apscheduler;
 mod javascript;
 mod jvm;
 mod python;
@@ -9,33 +8,8 @@ mod ruby_and_php;
 pub(crate) mod systemd;
 mod unix;
 
-use crate::expression::{Context, Translation, TranslationError};
-
-/// Whether a field is a plain wildcard.
-fn is_wildcard(text: &str) -> bool {
-    matches!(text, "*" | "?")
-}
-
-/// Returns the name or range of names at the start of an item: `MON-FRI` of `MON-FRI/2`, and `MON-` of `MON-5`.
-fn leading_names(item: &str) -> &str {
-    let is_letter = |c: char| c.is_ascii_alphabetic();
-    let rest = item.trim_start_matches(is_letter);
-    let rest = rest.strip_prefix('-').map_or(rest, |last| last.trim_start_matches(is_letter));
-    &item[..item.len() - rest.len()]
-}
-
-/// Returns the fields of an expression, if there are as many as the system wants.
-fn split_fields<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
-    let fields: Vec<&str> = text.split_ascii_whitespace().collect();
-    let found = fields.len();
-    fields.try_into().map_err(|_| {
-        let what = match text.strip_prefix('@') {
-            Some(_) => format!("{text:?} is not a word that it knows"),
-            None => format!("{found} fields; expected {N}"),
-        };
-        TranslationError::Refused(what)
-    })
-}
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression, Translation};
 
 /// A scheduler, or a library, whose expressions can be read.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -131,4 +105,17 @@ impl std::str::FromStr for Dialect {
             format!("{text:?} is not a known system; expected one of {words}")
         })
     }
+}
+
+/// Reads one expression as another system reads it.
+///
+/// # Errors
+///
+/// When that system refuses it or never runs it, or when it has no counterpart here.
+pub fn translate_expression(
+    dialect: Dialect,
+    text: &str,
+    context: &Context<'_>,
+) -> Result<Expression, TranslationError> {
+    Expression::new(vec![dialect.read(text, context)?], context)
 }

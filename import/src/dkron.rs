@@ -1,7 +1,8 @@
 //! Jobs of Dkron, as its API prints them: `GET /v1/jobs`.
 
-use crate::Dialect;
-use crate::expression::{Context, Expression, TranslationError, non_cron_translation};
+use crate::dialects::{Dialect, translate_expression};
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression, non_cron_translation};
 use crate::plan::{File, Job, JobDraft, check_names};
 use sched_core::Timestamp;
 use sched_core::ids::TaskRef;
@@ -110,7 +111,7 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
     };
     let expression = match record.parent_job.as_deref().filter(|parent| !parent.is_empty()) {
         Some(parent) => after_parent_expression(parent, &context_there),
-        None => crate::translate_expression(Dialect::Dkron, &record.schedule, &context_there),
+        None => translate_expression(Dialect::Dkron, &record.schedule, &context_there),
     };
     if expression.as_ref().is_ok_and(|expression| matches!(expression.schedule, Schedule::Every { .. })) {
         draft.report_moved_interval("the start of the leader");

@@ -1,7 +1,8 @@
 //! One schedule of another system: its translation, and its runs in both systems.
 
+use crate::apscheduler::Trigger;
 use crate::clock::{self, is_repeated_local_time, to_local_time};
-use crate::dialects::apscheduler::Trigger;
+use crate::error::TranslationError;
 use crate::fields::{Fields, NativeCron, cron_schedule};
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
@@ -9,20 +10,6 @@ use sched_core::schedule::{
     Recurrence, RepeatedTimePolicy, Schedule, ScheduleError, SkippedTimePolicy, Zones, explain, format_instant,
     from_unix_seconds, to_unix_seconds,
 };
-
-/// Why a schedule of another system has no counterpart here.
-#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
-pub enum TranslationError {
-    /// The other system refuses it.
-    #[error("{0}")]
-    Refused(String),
-    /// The other system accepts it without a complaint.
-    #[error("never runs there: no time matches")]
-    Never,
-    /// The other system runs it, but not at times that a schedule can name.
-    #[error("{0}")]
-    Unsupported(String),
-}
 
 /// Context for reading an expression.
 pub struct Context<'a> {

@@ -1,6 +1,6 @@
 //! The fields of a cron expression: read as another system reads them, written as this one does.
 
-use crate::expression::TranslationError;
+use crate::error::TranslationError;
 use sched_core::schedule::{
     CRON_MONTH_NAMES, DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, bit_ranges, range_bits,
 };
@@ -343,4 +343,30 @@ pub(crate) fn cron_schedule(
         _ => exact,
     };
     Schedule::Cron { expr: texts.join("; "), zone: zone.to_owned(), dst }
+}
+
+/// Whether a field is a plain wildcard.
+pub(crate) fn is_wildcard(text: &str) -> bool {
+    matches!(text, "*" | "?")
+}
+
+/// Returns the name or range of names at the start of an item: `MON-FRI` of `MON-FRI/2`, and `MON-` of `MON-5`.
+pub(crate) fn leading_names(item: &str) -> &str {
+    let is_letter = |c: char| c.is_ascii_alphabetic();
+    let rest = item.trim_start_matches(is_letter);
+    let rest = rest.strip_prefix('-').map_or(rest, |last| last.trim_start_matches(is_letter));
+    &item[..item.len() - rest.len()]
+}
+
+/// Returns the fields of an expression, if there are as many as the system wants.
+pub(crate) fn split_fields<const N: usize>(text: &str) -> Result<[&str; N], TranslationError> {
+    let fields: Vec<&str> = text.split_ascii_whitespace().collect();
+    let found = fields.len();
+    fields.try_into().map_err(|_| {
+        let what = match text.strip_prefix('@') {
+            Some(_) => format!("{text:?} is not a word that it knows"),
+            None => format!("{found} fields; expected {N}"),
+        };
+        TranslationError::Refused(what)
+    })
 }

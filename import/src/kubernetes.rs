@@ -2,9 +2,10 @@
 
 mod container;
 
-use crate::Dialect;
+use crate::dialects::{Dialect, translate_expression};
 use crate::expression::Context;
 use crate::plan::{File, Job, JobDraft, check_names};
+use container::parse_flag;
 use sched_core::Timestamp;
 use sched_core::schedule::parse_duration;
 use sched_proto::action::{Action, KubernetesAction};
@@ -60,15 +61,6 @@ struct Spec {
 fn deserialize_yaml_bool<'de, D: Deserializer<'de>>(from: D) -> Result<bool, D::Error> {
     let value = Value::deserialize(from)?;
     parse_flag(&value).ok_or_else(|| serde::de::Error::custom(format!("{value} is neither true nor false")))
-}
-
-/// Reads a flag as `kubectl` does: with the words of YAML 1.1. An absent one is off.
-fn parse_flag(value: &Value) -> Option<bool> {
-    match value.as_str().map(str::to_ascii_lowercase).as_deref() {
-        Some("y" | "yes" | "on" | "true") => Some(true),
-        Some("n" | "no" | "off" | "false") => Some(false),
-        _ => value.as_bool().or(value.is_null().then_some(false)),
-    }
 }
 
 /// Reads the CronJobs of manifests, and ignores other objects.
@@ -149,7 +141,7 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
         now: interval_anchor(schedule, object, &mut draft),
         ..*context
     };
-    let expression = crate::translate_expression(Dialect::Kubernetes, schedule, &context_there);
+    let expression = translate_expression(Dialect::Kubernetes, schedule, &context_there);
     convert_retry_policy(&spec.job_template["spec"], &mut draft);
     let what = match carrier {
         CronJobAction::Job => "needs a worker that runs Jobs (--kubernetes)",

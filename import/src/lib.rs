@@ -11,12 +11,14 @@
 //! [`calendar`] reads iCalendar files: the times in which tasks do not run.
 #![forbid(unsafe_code)]
 
+mod apscheduler;
 pub mod calendar;
 mod clock;
 mod compare;
 mod crontab;
 mod dialects;
 mod dkron;
+mod error;
 mod expression;
 mod fields;
 mod kubernetes;
@@ -29,27 +31,14 @@ mod systemd;
 
 pub use compare::{Comparison, JobComparison, LogComparer};
 pub use crontab::{CrontabPlace, import_crontabs};
-pub use dialects::Dialect;
+pub use dialects::{Dialect, translate_expression};
 pub use dkron::import_dkron;
-pub use expression::{Context, Expression, TranslationError};
+pub use error::TranslationError;
+pub use expression::{Context, Expression};
 pub use kubernetes::{CronJobAction, import_kubernetes};
 pub use origin::{
-    Origin, TAKE_OVER_DROP_IN, has_active_line, has_marked_line, mark_line, skip_taken_over_timers, take_over_marker,
-    unmark_line,
+    Origin, TAKE_OVER_DROP_IN, has_active_line, has_marked_line, mark_line, take_over_marker, unmark_line,
 };
 pub use plan::{File, IMPORT_LABEL, Job};
 pub use quartz::import_quartz;
-pub use systemd::{Manager, import_systemd, is_unit_link, is_unit_subfolder};
-
-/// Reads one expression as another system reads it.
-///
-/// # Errors
-///
-/// When that system refuses it or never runs it, or when it has no counterpart here.
-pub fn translate_expression(
-    dialect: Dialect,
-    text: &str,
-    context: &Context<'_>,
-) -> Result<Expression, TranslationError> {
-    Expression::new(vec![dialect.read(text, context)?], context)
-}
+pub use systemd::{Manager, import_systemd, is_unit_link, is_unit_subfolder, skip_taken_over_timers};

@@ -1,6 +1,5 @@
 //! The originals of jobs on a machine, and the marks that a take-over leaves in their files.
 
-use crate::plan::{File, Job};
 use serde::{Deserialize, Serialize};
 
 /// The drop-in that keeps a timer from starting. It sorts last, so that no other one resets its condition.
@@ -36,17 +35,6 @@ pub enum Origin {
         /// `AccuracySec`.
         accuracy_ms: u64,
     },
-}
-
-/// Skips the timers that are taken over. They stay enabled, and a second task would double their starts.
-pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
-    let drop_ins = files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none());
-    let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();
-    for job in jobs {
-        if matches!(&job.origin, Some(Origin::Timer { unit, .. }) if units.contains(&unit.as_str())) {
-            job.skip("is taken over already".to_owned());
-        }
-    }
 }
 
 /// Returns the text that turns the line of a task into a comment.

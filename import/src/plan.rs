@@ -1,6 +1,7 @@
 //! The jobs of an import: their tasks, and the differences.
 
-use crate::expression::{Context, Expression, TranslationError, collect_runs};
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression, collect_runs};
 use crate::origin::Origin;
 use crate::shell;
 use sched_core::Timestamp;

@@ -1,8 +1,9 @@
 //! Jobs and triggers of Quartz, in the files that its `XMLSchedulingDataProcessorPlugin` reads.
 
-use crate::Dialect;
 use crate::clock::from_jiff;
-use crate::expression::{Context, Expression, Translation, TranslationError, non_cron_translation};
+use crate::dialects::Dialect;
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression, Translation, non_cron_translation};
 use crate::plan::{File, Job, JobDraft, check_names};
 use roxmltree::Node;
 use sched_core::Timestamp;

@@ -7,14 +7,15 @@ mod service;
 mod unit;
 
 use crate::dialects::systemd;
-use crate::expression::{Context, Expression, TranslationError, non_cron_translation};
-use crate::origin::Origin;
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression, non_cron_translation};
+use crate::origin::{Origin, TAKE_OVER_DROP_IN};
 use crate::plan::{File, Job, JobDraft, check_names};
 use command::Specifiers;
 use sched_core::schedule::Schedule;
 use sched_proto::action::Action;
 pub use unit::{Manager, is_unit_link, is_unit_subfolder};
-use unit::{Unit, Units};
+use unit::{Unit, Units, parse_time_span};
 
 /// The default of `AccuracySec`. A timer with more can start notably later than its task.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
@@ -161,59 +162,13 @@ fn translate_triggers(
     parts.and_then(|parts| Expression::new(parts, context)).map_err(|problem| problem.to_string())
 }
 
-/// Reads a time span, such as `1h 30min`, `1.5h` or `90`, in milliseconds.
-fn parse_time_span(text: &str) -> Option<u64> {
-    let mut total = 0u64;
-    let mut rest = text.trim();
-    while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
-        let (number, after) = rest.split_at(digits);
-        let after = after.trim_start();
-        let letters = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());
-        let (unit, after) = after.split_at(letters);
-        let unit_ms = match unit {
-            "us" | "usec" | "µs" | "μs" => 0.001,
-            "ms" | "msec" => 1.0,
-            "" | "s" | "sec" | "second" | "seconds" => 1000.0,
-            "m" | "min" | "minute" | "minutes" => 60_000.0,
-            "h" | "hr" | "hour" | "hours" => 3_600_000.0,
-            "d" | "day" | "days" => 86_400_000.0,
-            "w" | "week" | "weeks" => 604_800_000.0,
-            "M" | "month" | "months" => 2_629_800_000.0,
-            "y" | "year" | "years" => 31_557_600_000.0,
-            _ => return None,
-        };
-        // Spans beyond the range are clamped.
-        let part = (number.parse::<f64>().ok()? * unit_ms).round() as u64;
-        total = total.checked_add(part)?;
-        rest = after.trim_start();
-    }
-    (!text.trim().is_empty()).then_some(total)
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    /// The results are those of `systemd-analyze timespan` of systemd 252.
-    #[test]
-    fn time_span_parsing_matches_systemd() {
-        for (text, expected) in [
-            ("90", Some(90_000)),
-            ("1h30", Some(3_630_000)),
-            ("1.5h", Some(5_400_000)),
-            (".5s", Some(500)),
-            ("1min1.25s", Some(61_250)),
-            ("2 weeks", Some(1_209_600_000)),
-            ("1M", Some(2_629_800_000)),
-            ("1m", Some(60_000)),
-            ("5000µs", Some(5)),
-            ("1,5h", None),
-            ("1mon", None),
-            ("1e3", None),
-            ("", None),
-        ] {
-            assert_eq!(parse_time_span(text), expected, "{text}");
+/// Skips the timers that are taken over. They stay enabled, and a second task would double their starts.
+pub fn skip_taken_over_timers(jobs: &mut [Job], files: &[File]) {
+    let drop_ins = files.iter().filter(|file| file.name() == TAKE_OVER_DROP_IN && file.owner.is_none());
+    let units: Vec<&str> = drop_ins.filter_map(|file| file.folder().strip_suffix(".d")).collect();
+    for job in jobs {
+        if matches!(&job.origin, Some(Origin::Timer { unit, .. }) if units.contains(&unit.as_str())) {
+            job.skip("is taken over already".to_owned());
         }
     }
 }

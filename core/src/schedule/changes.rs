@@ -1,12 +1,12 @@
 //! Clock changes (daylight saving time) that affect a schedule, for display.
 
-use super::civil::from_unix_seconds;
+use super::civil::{from_unix_seconds, to_unix_seconds};
+use super::dst::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
+use super::duration::format_duration;
+use super::recurrence::{Recurrence, RecurrenceKind};
 use super::rule::RuleSet;
 use super::search::RemainingSearchSteps;
-use super::{
-    DstPolicy, Recurrence, RecurrenceKind, RepeatedTimePolicy, SkippedTimePolicy, format_duration, to_unix_seconds,
-    words,
-};
+use super::words;
 use crate::time::Timestamp;
 
 /// Local times listed per clock change; the rest is "and more".

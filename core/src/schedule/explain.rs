@@ -3,16 +3,17 @@
 //! Each part is described separately, in the order: frequency, times, days, BYSETPOS, end. Long rules therefore read like a list, but the
 //! text is always accurate.
 
-use super::bounds::RequiredOutcome;
-use super::civil::{self, DAY_S, from_unix_seconds};
+use super::civil::{self, DAY_S, from_unix_seconds, to_unix_seconds};
 use super::cron::{Cron, DayRule, ExpressionFields};
+use super::duration::format_duration;
 use super::error::ScheduleError;
 use super::parts::{RruleParts, Until};
+use super::recurrence::Recurrence;
 use super::short_months::{EVERY_MONTH, skipped_period_name};
+use super::spec::{RequiredOutcome, Schedule};
 use super::times::{ALL_HOURS, ALL_MINUTES_OR_SECONDS};
 use super::words::{self, format_instant, format_interval, format_list, format_ordinal, format_unit_values};
-use super::zone::Zone;
-use super::{Recurrence, Schedule, Zones, format_duration, to_unix_seconds};
+use super::zone::{Zone, Zones};
 use crate::time::Timestamp;
 use rrule::Frequency;
 

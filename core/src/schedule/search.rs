@@ -1,5 +1,7 @@
 //! Limits of a search.
 
+use std::cell::Cell;
+
 /// The result of a search: a day or a second.
 pub(super) type SearchResult = Result<i64, SearchError>;
 
@@ -57,4 +59,38 @@ impl Default for RemainingSearchSteps {
 /// Returns `found`, or ends the search if it is after `last`.
 pub(super) fn not_after(found: i64, last: i64) -> SearchResult {
     if found <= last { Ok(found) } else { Err(SearchError::End) }
+}
+
+/// Step limit shared by several searches.
+#[derive(Debug)]
+pub(super) struct SearchStepBudget {
+    pub(super) left: Cell<u32>,
+    /// Whether an answer is incomplete because the steps ran out.
+    pub(super) incomplete: Cell<bool>,
+}
+
+impl SearchStepBudget {
+    pub(super) fn new(steps: u32) -> Self {
+        Self { left: Cell::new(steps), incomplete: Cell::new(false) }
+    }
+
+    /// Returns the budget for a single question, such as the next occurrence.
+    pub(super) fn for_single_query() -> Self {
+        // With jitter, a single question takes about forty searches.
+        Self::new(64 * RemainingSearchSteps::PER_SEARCH_MAX)
+    }
+
+    /// Returns the steps for the next search, or `None` if the budget is used up.
+    pub(super) fn steps_for_next_search(&self) -> Option<RemainingSearchSteps> {
+        match self.left.get() {
+            0 => None,
+            left => Some(RemainingSearchSteps::new(left.min(RemainingSearchSteps::PER_SEARCH_MAX))),
+        }
+    }
+
+    /// Subtracts the steps of a search, and one for the search itself.
+    pub(super) fn spend(&self, granted: u32, left: u32) {
+        let taken = granted.saturating_sub(left).saturating_add(1);
+        self.left.set(self.left.get().saturating_sub(taken));
+    }
 }

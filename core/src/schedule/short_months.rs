@@ -1,9 +1,10 @@
 //! Dates that not every month or year has: day 31, 29 February.
 
+use super::civil::to_unix_seconds;
 use super::cron::{Cron, ExpressionFields};
 use super::parts::RruleParts;
-use super::zone::Zone;
-use super::{Schedule, Zones, to_unix_seconds};
+use super::spec::Schedule;
+use super::zone::{Zone, Zones};
 
 /// Bits 1 to 12.
 pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;

@@ -3,52 +3,17 @@
 //! Each search has its own limit. But a decision about a time without a leader takes up to some hundred searches, and a count up to some
 //! ten thousand. With a costly rule they could take minutes, and no other task would be fired meanwhile.
 
-use super::bounds::ClosedTimePolicy;
 use super::closed::Calendars;
-use super::search::RemainingSearchSteps;
-use super::{NextOccurrence, Recurrence};
+use super::recurrence::{NextOccurrence, Recurrence, find_last_occurrence};
+use super::search::{RemainingSearchSteps, SearchStepBudget};
+use super::spec::ClosedTimePolicy;
 use crate::time::Timestamp;
-use std::cell::Cell;
 
 /// Step limit for all searches of one decision: less than a tenth of a second with the slowest rule.
 pub const DECISION_STEPS_MAX: u32 = 10 * RemainingSearchSteps::PER_SEARCH_MAX;
 
 /// Spans in which an earlier occurrence is searched, one after the other: a minute, two days, and a century.
 const LOOK_BACK_MS: [i64; 3] = [60_000, 2 * 86_400_000, 36_600 * 86_400_000];
-
-/// Step limit shared by several searches.
-#[derive(Debug)]
-pub(super) struct SearchStepBudget {
-    left: Cell<u32>,
-    /// Whether an answer is incomplete because the steps ran out.
-    incomplete: Cell<bool>,
-}
-
-impl SearchStepBudget {
-    pub(super) fn new(steps: u32) -> Self {
-        Self { left: Cell::new(steps), incomplete: Cell::new(false) }
-    }
-
-    /// Returns the budget for a single question, such as the next occurrence.
-    pub(super) fn for_single_query() -> Self {
-        // With jitter, a single question takes about forty searches.
-        Self::new(64 * RemainingSearchSteps::PER_SEARCH_MAX)
-    }
-
-    /// Returns the steps for the next search, or `None` if the budget is used up.
-    pub(super) fn steps_for_next_search(&self) -> Option<RemainingSearchSteps> {
-        match self.left.get() {
-            0 => None,
-            left => Some(RemainingSearchSteps::new(left.min(RemainingSearchSteps::PER_SEARCH_MAX))),
-        }
-    }
-
-    /// Subtracts the steps of a search, and one for the search itself.
-    pub(super) fn spend(&self, granted: u32, left: u32) {
-        let taken = granted.saturating_sub(left).saturating_add(1);
-        self.left.set(self.left.get().saturating_sub(taken));
-    }
-}
 
 /// The occurrences of a task for one decision, with the task's calendars and a step budget.
 #[derive(Debug)]
@@ -124,23 +89,19 @@ impl<'a> Occurrences<'a> {
 
     /// Returns the last occurrence in `from..to`, on open or closed times.
     pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        super::find_last_occurrence(|after| self.next_after_or_mark_incomplete(after, to), from, to)
+        find_last_occurrence(|after| self.next_after_or_mark_incomplete(after, to), from, to)
     }
 
     /// Returns the last occurrence in `from..to` that no calendar closes.
     pub fn latest_allowed_by_calendars_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
-        super::find_last_occurrence(
-            |after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to),
-            from,
-            to,
-        )
+        find_last_occurrence(|after| self.flag_if_incomplete(self.next_allowed_by_calendars(after), to), from, to)
     }
 
     /// Returns the time of an occurrence before jitter.
     pub fn time_before_jitter(&self, at: Timestamp) -> Timestamp {
         let (from, to) = (at.plus_millis(1 - self.jitter_ms()), at.plus_millis(1));
         let next = |after| self.flag_if_incomplete(self.recurrence.next_on_open_day_after(after, &self.budget), to);
-        super::find_last_occurrence(next, from, to).unwrap_or(at)
+        find_last_occurrence(next, from, to).unwrap_or(at)
     }
 
     /// Returns the last occurrence that no calendar closes and whose time before jitter is at or before `at`.

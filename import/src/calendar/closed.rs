@@ -1,6 +1,7 @@
 //! From the times of events to a calendar that the cluster stores.
 
-use super::{DAY_MS, Events, epoch_day};
+use super::event::SkippedEntry;
+use super::times::{DAY_MS, epoch_day};
 use sched_core::Timestamp;
 use sched_core::calendar::CalendarSpec;
 use sched_core::limits::CALENDAR_ENTRIES_MAX;
@@ -16,6 +17,24 @@ pub enum EventEffect {
     Close,
     /// They open their time, and all other time is closed: maintenance windows, on-call shifts.
     Open,
+}
+
+/// The times of a file's events.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct Events {
+    /// Zone of the days, an IANA name.
+    pub zone: String,
+    /// Whether days or local times are in UTC because neither the caller nor the file names a zone.
+    pub assumes_utc: bool,
+    /// Number of events that count, including those that were left out.
+    pub count: usize,
+    /// Entries that could not be read, in the order of the file.
+    pub left_out: Vec<SkippedEntry>,
+    /// Whole days: the first one, and the day after the last.
+    pub(super) days: Vec<(i32, i32)>,
+    pub(super) intervals: Vec<Interval>,
+    pub(super) from: Timestamp,
+    pub(super) until: Timestamp,
 }
 
 impl Events {

@@ -2,14 +2,55 @@
 
 use super::line::{Line, Problem, decode_line, is_time_property, unfold_lines};
 use super::zone::{Observance, ZoneDefinition};
-use super::{Options, SkippedEntry};
+use sched_core::Timestamp;
+use sched_core::schedule::Zones;
 use sched_core::text::{decode_text_with_bom, truncate_for_message};
 use std::collections::BTreeMap;
+use std::fmt;
 
 /// Events of one file: the meetings of a lifetime.
 const EVENTS_MAX: usize = 50_000;
 /// Components within each other. Real files have three levels.
 const DEPTH_MAX: usize = 16;
+
+/// Options for reading a file.
+pub struct Options<'a> {
+    /// Time zone data.
+    pub zones: &'a dyn Zones,
+    /// Zone of days and of times without one, by its IANA name. If absent, the file names it.
+    pub zone: Option<&'a str>,
+    /// Events that end before are dropped.
+    pub from: Timestamp,
+    /// Recurring events are expanded up to here.
+    pub until: Timestamp,
+    /// Only events with one of these texts in their summary, categories or description count; empty for all.
+    pub only: &'a [String],
+    /// Events with one of these texts do not count.
+    pub except: &'a [String],
+    /// Limit for the evaluation of recurrence rules, for example [`RECURRENCE_STEPS_MAX`](super::RECURRENCE_STEPS_MAX).
+    pub steps: u64,
+}
+
+/// Something that was not read.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SkippedEntry {
+    /// Line in the file, from 1.
+    pub line: usize,
+    /// Summary of the event, shortened if it is long.
+    pub summary: String,
+    /// What is wrong, and what would be accepted.
+    pub reason: String,
+}
+
+impl fmt::Display for SkippedEntry {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "line {}", self.line)?;
+        if !self.summary.is_empty() {
+            write!(f, " ({})", self.summary)?;
+        }
+        write!(f, ": {}", self.reason)
+    }
+}
 
 /// A VEVENT.
 #[derive(Debug, Default)]

@@ -11,6 +11,8 @@ use sched_core::schedule::{
 };
 use std::cell::Cell;
 
+pub(super) const DAY_MS: i64 = 86_400_000;
+
 /// Times of one file: far more than a calendar can hold, because many of them overlap.
 pub(super) const EVENT_OCCURRENCES_MAX: usize = 100_000;
 /// Steps charged for each rule, for its tables.
@@ -232,4 +234,10 @@ pub(super) fn too_many_times_error(line: &Line) -> Failure {
     Failure::File(line.problem_at_line(format!(
         "leads to more than {EVENT_OCCURRENCES_MAX} times; choose fewer events, or an earlier end"
     )))
+}
+
+/// Returns the day of a midnight in UTC, counted from 1970-01-01.
+pub(super) fn epoch_day(at: Timestamp) -> i32 {
+    // Instants are within the years 1 to 9999.
+    i32::try_from(at.as_millis().div_euclid(DAY_MS)).unwrap_or(i32::MAX)
 }

@@ -1,8 +1,9 @@
 //! `/etc/anacrontab`: jobs with a period in days, and no time of day.
 
-use super::{Variables, convert_command, convert_random_delay, split_words};
-use crate::Dialect;
-use crate::expression::{Context, Expression, TranslationError, non_cron_translation};
+use super::command::{Variables, convert_command, convert_random_delay, split_words};
+use crate::dialects::{Dialect, translate_expression};
+use crate::error::TranslationError;
+use crate::expression::{Context, Expression, non_cron_translation};
 use crate::plan::{File, Job, JobDraft};
 use sched_core::Timestamp;
 use sched_core::schedule::Schedule;
@@ -84,5 +85,5 @@ fn translate_period(period: &str, minute: u32, context: &Context<'_>) -> Result<
             return Expression::new(vec![non_cron_translation(schedule)], context);
         }
     };
-    crate::translate_expression(Dialect::Debian, &format!("{} {} {days}", minute % 60, minute / 60), context)
+    translate_expression(Dialect::Debian, &format!("{} {} {days}", minute % 60, minute / 60), context)
 }

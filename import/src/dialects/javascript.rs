@@ -1,11 +1,11 @@
 //! cron-parser, cron, croner and node-cron.
 
-use super::{is_wildcard, split_fields};
 use crate::clock::{self, next_backward_clock_change};
-use crate::expression::{Context, SearchBehavior, Translation, TranslationError};
+use crate::error::TranslationError;
+use crate::expression::{Context, SearchBehavior, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MONTH_DAY, NATIVE_SYNTAX, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
-    WEEKDAY_WILDCARD_INCLUDES_7,
+    WEEKDAY_WILDCARD_INCLUDES_7, is_wildcard, split_fields,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, from_unix_seconds};
 

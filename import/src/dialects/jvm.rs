@@ -1,10 +1,10 @@
 //! Quartz and Spring.
 
-use super::{leading_names, split_fields};
-use crate::expression::{ScheduleForm, SearchBehavior, Translation, TranslationError};
+use crate::error::TranslationError;
+use crate::expression::{ScheduleForm, SearchBehavior, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, NATIVE_SYNTAX, ReversedRange, SECOND, STAR_ONLY_SYNTAX,
-    SyntaxRules, WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7,
+    SyntaxRules, WEEKDAY, WEEKDAY_WILDCARD_INCLUDES_7, leading_names, split_fields,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 

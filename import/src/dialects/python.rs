@@ -1,11 +1,11 @@
 //! APScheduler, Celery and croniter.
 
-use super::apscheduler::Trigger;
-use super::{is_wildcard, leading_names, split_fields};
-use crate::expression::{SearchBehavior, Translation, TranslationError};
+use crate::apscheduler::Trigger;
+use crate::error::TranslationError;
+use crate::expression::{SearchBehavior, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, STAR_ONLY_SYNTAX, StepWithoutEndRule,
-    SyntaxRules, WEEKDAY, WEEKDAY_SUNDAY_0_OR_7,
+    SyntaxRules, WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, is_wildcard, leading_names, split_fields,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, range_bits};
 

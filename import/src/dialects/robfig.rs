@@ -1,8 +1,8 @@
 //! robfig/cron for Go: Kubernetes and Dkron.
 
-use super::split_fields;
-use crate::expression::{Context, Translation, TranslationError, non_cron_translation};
-use crate::fields::{Fields, NATIVE_SYNTAX, WEEKDAY};
+use crate::error::TranslationError;
+use crate::expression::{Context, Translation, non_cron_translation};
+use crate::fields::{Fields, NATIVE_SYNTAX, WEEKDAY, split_fields};
 use sched_core::schedule::{
     RepeatedTimePolicy, Schedule, SkippedTimePolicy, expand_cron_macro, from_unix_seconds, parse_duration,
     to_unix_seconds,

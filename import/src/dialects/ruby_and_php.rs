@@ -1,13 +1,11 @@
 //! fugit for Ruby and cron-expression for PHP.
 
-use super::{is_wildcard, split_fields};
 use crate::clock::{from_jiff, next_backward_clock_change, next_forward_clock_change};
-use crate::expression::{
-    Context, FUGIT_FIRST_WEEK, ScheduleForm, SearchBehavior, Translation, TranslationError, WeekFilter,
-};
+use crate::error::TranslationError;
+use crate::expression::{Context, FUGIT_FIRST_WEEK, ScheduleForm, SearchBehavior, Translation, WeekFilter};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, SECOND, STAR_ONLY_SYNTAX, SyntaxRules,
-    WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, WEEKDAY_WILDCARD_INCLUDES_7,
+    WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, WEEKDAY_WILDCARD_INCLUDES_7, is_wildcard, split_fields,
 };
 use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, Schedule, SkippedTimePolicy, expand_cron_macro, range_bits};
 

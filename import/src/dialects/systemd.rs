@@ -1,6 +1,7 @@
 //! Calendar events of systemd: the `OnCalendar` of a timer.
 
-use crate::expression::{Context, ScheduleForm, SearchBehavior, Translation, TranslationError};
+use crate::error::TranslationError;
+use crate::expression::{Context, ScheduleForm, SearchBehavior, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, SECOND, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY,
 };

@@ -1,10 +1,10 @@
 //! The crons of Unix: Debian's, cronie, BusyBox.
 
-use super::split_fields;
-use crate::expression::{ScheduleForm, Translation, TranslationError};
+use crate::error::TranslationError;
+use crate::expression::{ScheduleForm, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, StepWithoutEndRule, SyntaxRules, WEEKDAY,
-    WEEKDAY_SUNDAY_0_OR_7,
+    WEEKDAY_SUNDAY_0_OR_7, split_fields,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro};
 

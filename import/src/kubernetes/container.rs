@@ -95,8 +95,17 @@ fn unescape_dollars(value: &Value) -> Option<String> {
     value.as_str().map(|text| text.replace("$$", "$"))
 }
 
+/// Reads a flag as `kubectl` does: with the words of YAML 1.1. An absent one is off.
+pub(super) fn parse_flag(value: &Value) -> Option<bool> {
+    match value.as_str().map(str::to_ascii_lowercase).as_deref() {
+        Some("y" | "yes" | "on" | "true") => Some(true),
+        Some("n" | "no" | "off" | "false") => Some(false),
+        _ => value.as_bool().or(value.is_null().then_some(false)),
+    }
+}
+
 fn is_on(flag: &Value) -> bool {
-    super::parse_flag(flag) == Some(true)
+    parse_flag(flag) == Some(true)
 }
 
 /// Without a policy, only the newest version of an image is looked for before each run.

@@ -1,8 +1,7 @@
 //! A service as one command: a program, or a shell that runs several.
 
 use super::command::{Command, Escapes, Specifiers, is_literal, is_variable_name, quote, split_commands, split_words};
-use super::parse_time_span;
-use super::unit::{Manager, Unit};
+use super::unit::{Manager, Unit, parse_time_span};
 use crate::plan::JobDraft;
 use sched_core::schedule::format_duration;
 use sched_proto::action::CommandAction;

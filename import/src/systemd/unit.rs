@@ -355,3 +355,60 @@ fn join_continued_lines(text: &str) -> Vec<String> {
     lines.push(begun);
     lines
 }
+
+/// Reads a time span, such as `1h 30min`, `1.5h` or `90`, in milliseconds.
+pub(super) fn parse_time_span(text: &str) -> Option<u64> {
+    let mut total = 0u64;
+    let mut rest = text.trim();
+    while !rest.is_empty() {
+        let digits = rest.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(rest.len());
+        let (number, after) = rest.split_at(digits);
+        let after = after.trim_start();
+        let letters = after.find(|c: char| !c.is_alphabetic()).unwrap_or(after.len());
+        let (unit, after) = after.split_at(letters);
+        let unit_ms = match unit {
+            "us" | "usec" | "µs" | "μs" => 0.001,
+            "ms" | "msec" => 1.0,
+            "" | "s" | "sec" | "second" | "seconds" => 1000.0,
+            "m" | "min" | "minute" | "minutes" => 60_000.0,
+            "h" | "hr" | "hour" | "hours" => 3_600_000.0,
+            "d" | "day" | "days" => 86_400_000.0,
+            "w" | "week" | "weeks" => 604_800_000.0,
+            "M" | "month" | "months" => 2_629_800_000.0,
+            "y" | "year" | "years" => 31_557_600_000.0,
+            _ => return None,
+        };
+        // Spans beyond the range are clamped.
+        let part = (number.parse::<f64>().ok()? * unit_ms).round() as u64;
+        total = total.checked_add(part)?;
+        rest = after.trim_start();
+    }
+    (!text.trim().is_empty()).then_some(total)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The results are those of `systemd-analyze timespan` of systemd 252.
+    #[test]
+    fn time_span_parsing_matches_systemd() {
+        for (text, expected) in [
+            ("90", Some(90_000)),
+            ("1h30", Some(3_630_000)),
+            ("1.5h", Some(5_400_000)),
+            (".5s", Some(500)),
+            ("1min1.25s", Some(61_250)),
+            ("2 weeks", Some(1_209_600_000)),
+            ("1M", Some(2_629_800_000)),
+            ("1m", Some(60_000)),
+            ("5000µs", Some(5)),
+            ("1,5h", None),
+            ("1mon", None),
+            ("1e3", None),
+            ("", None),
+        ] {
+            assert_eq!(parse_time_span(text), expected, "{text}");
+        }
+    }
+}

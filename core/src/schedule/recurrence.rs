@@ -1,0 +1,372 @@
+//! A compiled schedule, and the search for its occurrences with bounds, jitter and calendars applied.
+
+use super::civil::{DAY_S, from_unix_seconds, to_unix_seconds};
+use super::closed::Calendars;
+use super::cron::Cron;
+use super::dst::DstPolicy;
+use super::duration::format_duration;
+use super::error::{ScheduleError, check_size};
+use super::open_days::OpenDayFinder;
+use super::rule::{Rule, RuleSet};
+use super::search::{RemainingSearchSteps, SearchError, SearchStepBudget};
+use super::spec::{Bounds, ClosedTimePolicy, Jitter, Schedule};
+use super::zone::{Zone, Zones};
+use crate::hash::splitmix64_finalize;
+use crate::time::Timestamp;
+use std::sync::Arc;
+
+/// Shortest interval of `every`: below it, starting a run takes longer than the interval.
+const INTERVAL_MS_MIN: i64 = 10;
+/// RRULEs of one schedule: each search evaluates all of them.
+const RULES_MAX: usize = 16;
+/// RDATEs of one schedule; EXDATEs have the same limit.
+const DATES_MAX: usize = 4096;
+/// Longest interval of `every`: a hundred years.
+const INTERVAL_MS_MAX: i64 = 100 * 366 * 86_400_000;
+
+/// The result of a search for an occurrence.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NextOccurrence {
+    /// The occurrence.
+    At(Timestamp),
+    /// There are no more occurrences.
+    Exhausted,
+    /// The search reached its limit without an answer. Search again later and raise an alarm; do not treat it as the end.
+    GaveUp {
+        /// No occurrence lies before this instant.
+        searched_until: Timestamp,
+    },
+}
+
+impl NextOccurrence {
+    /// Returns the occurrence, if one was found.
+    pub fn at(self) -> Option<Timestamp> {
+        match self {
+            NextOccurrence::At(at) => Some(at),
+            NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => None,
+        }
+    }
+}
+
+/// A compiled schedule, which finds occurrences. Cheap to clone and to keep.
+#[derive(Clone, Debug)]
+pub struct Recurrence {
+    pub(super) kind: RecurrenceKind,
+    pub(super) not_before: Timestamp,
+    pub(super) until: Timestamp,
+    pub(super) jitter: Option<Jitter>,
+    pub(super) on_closed: ClosedTimePolicy,
+    /// The calendars whose closed days move occurrences; `None` if no occurrence moves.
+    calendars: Option<Arc<Calendars>>,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum RecurrenceKind {
+    /// Once, this long after acceptance.
+    AfterAcceptance { delay_ms: u64 },
+    /// Once.
+    Once(Timestamp),
+    /// At a fixed interval of absolute time, counted from `anchor`.
+    Every { every_ms: i64, anchor: Timestamp },
+    /// Cron or RRULE; shared, so that clones are cheap.
+    Rules(Arc<RuleSet>),
+    /// Only when triggered.
+    Manual,
+}
+
+impl Recurrence {
+    /// Compiles and validates a schedule.
+    ///
+    /// `hash_key` is the task's name, or its id if it has no name: `H` in a cron expression is a hash of it.
+    ///
+    /// # Errors
+    ///
+    /// When the schedule is malformed, exceeds a limit, names an unknown zone, or never occurs.
+    pub fn compile(schedule: &Schedule, hash_key: &str, zones: &dyn Zones) -> Result<Self, ScheduleError> {
+        let kind = match schedule {
+            Schedule::Now => RecurrenceKind::AfterAcceptance { delay_ms: 0 },
+            Schedule::In { delay_ms } => RecurrenceKind::AfterAcceptance { delay_ms: *delay_ms },
+            Schedule::At(_) | Schedule::Before { .. } => {
+                RecurrenceKind::Once(schedule.instant().unwrap_or(Timestamp::MAX))
+            }
+            Schedule::Every { every_ms, anchor } => {
+                RecurrenceKind::Every { every_ms: checked_interval(*every_ms)?, anchor: *anchor }
+            }
+            Schedule::Manual | Schedule::After { .. } => RecurrenceKind::Manual,
+            Schedule::Cron { expr, zone, dst } => {
+                let zone = Zone::find(zone, zones)?;
+                match Cron::parse(expr, hash_key)? {
+                    Cron::Every(every_ms) => {
+                        RecurrenceKind::Every { every_ms: checked_interval(every_ms)?, anchor: Timestamp::EPOCH }
+                    }
+                    Cron::Fields(fields) => {
+                        let rules = fields.into_iter().map(|fields| Rule::from_cron(fields, &zone, *dst));
+                        let rules = rules.collect();
+                        RecurrenceKind::Rules(Arc::new(RuleSet::new(rules, Vec::new(), Vec::new(), zone, *dst)))
+                    }
+                }
+            }
+            Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst } => {
+                let zone = Zone::find(zone, zones)?;
+                let rules = compile_rules(rules, *dtstart, &zone, *dst)?;
+                let (rdates, exdates) = (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
+                RecurrenceKind::Rules(Arc::new(RuleSet::new(rules, rdates, exdates, zone, *dst)))
+            }
+        };
+        Ok(Self {
+            kind,
+            not_before: Timestamp::MIN,
+            until: Timestamp::MAX,
+            jitter: None,
+            on_closed: ClosedTimePolicy::Skip,
+            calendars: None,
+        })
+    }
+
+    /// Applies a task's bounds. They only affect recurring schedules: a one-shot has its own instant.
+    #[must_use]
+    pub fn with_bounds(mut self, bounds: &Bounds) -> Self {
+        if self.is_periodic() {
+            self.not_before = bounds.not_before.unwrap_or(self.not_before);
+            self.jitter = bounds.jitter;
+            self.on_closed = bounds.on_closed;
+            self.until = self.until.min(bounds.until.unwrap_or(Timestamp::MAX));
+        }
+        self
+    }
+
+    /// Returns the first occurrence strictly after `after`.
+    pub fn next_after(&self, after: Timestamp) -> NextOccurrence {
+        self.search(after, &SearchStepBudget::for_single_query())
+    }
+
+    /// Returns the first occurrence strictly after `after`, within a step budget.
+    pub(super) fn search(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+        let after = after.max(self.not_before.plus_millis(-1));
+        let next = match self.jitter {
+            None => self.next_on_open_day_after(after, budget),
+            Some(jitter) => self.next_jittered_after(jitter, after, budget),
+        };
+        match next {
+            NextOccurrence::At(at) if at > self.until => NextOccurrence::Exhausted,
+            NextOccurrence::GaveUp { searched_until } if searched_until >= self.until => NextOccurrence::Exhausted,
+            next => next,
+        }
+    }
+
+    /// Returns the first jittered occurrence after `after`. It may belong to a nominal occurrence before `after`.
+    fn next_jittered_after(&self, jitter: Jitter, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+        let reach = i64::try_from(jitter.ms).unwrap_or(i64::MAX);
+        let nominal = |after| self.next_on_open_day_after(after, budget);
+        if let Some(before) = find_last_occurrence(nominal, after.plus_millis(1 - reach), after.plus_millis(1)) {
+            let at = self.apply_jitter(jitter, before, budget);
+            if at > after {
+                return NextOccurrence::At(at);
+            }
+        }
+        match self.next_on_open_day_after(after, budget) {
+            NextOccurrence::At(at) => NextOccurrence::At(self.apply_jitter(jitter, at, budget)),
+            next => next,
+        }
+    }
+
+    fn apply_jitter(&self, jitter: Jitter, nominal: Timestamp, budget: &SearchStepBudget) -> Timestamp {
+        let most = match self.next_on_open_day_after(nominal, budget) {
+            NextOccurrence::At(next) => jitter.ms.min(next.millis_since(nominal).unsigned_abs()),
+            NextOccurrence::Exhausted | NextOccurrence::GaveUp { .. } => jitter.ms,
+        };
+        // The increment of SplitMix64: without it, the seed 0 could give 0.
+        let bits = (jitter.seed ^ nominal.as_millis().unsigned_abs()).wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let delay = splitmix64_finalize(bits) % most.max(1);
+        nominal.plus_millis(i64::try_from(delay).unwrap_or(i64::MAX))
+    }
+
+    /// Returns the first occurrence strictly after `after`, moved to an open day if necessary.
+    pub(super) fn next_on_open_day_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+        let (Some(calendars), RecurrenceKind::Rules(set)) = (&self.calendars, &self.kind) else {
+            return self.next_unadjusted_after(after, budget);
+        };
+        let days = OpenDayFinder { zone: &set.zone, dst: set.dst, calendars };
+        let is_before = self.on_closed == ClosedTimePolicy::Before;
+        // Occurrences that move back start after `after`. Those that move forward can start before the closed days around `after`.
+        let mut from = if is_before { after } else { days.search_start(after) };
+        loop {
+            let next = self.next_unadjusted_after(from, budget);
+            let NextOccurrence::At(nominal) = next else { return next };
+            let moved = days.nearest_open(nominal, if is_before { -1 } else { 1 });
+            if moved > after {
+                return NextOccurrence::At(moved);
+            }
+            from = nominal;
+        }
+    }
+
+    /// Returns why occurrences of this schedule cannot move to open days, or `None` if they can.
+    pub(super) fn reason_cannot_move_to_open_day(&self, from: Timestamp) -> Option<&'static str> {
+        let RecurrenceKind::Rules(set) = &self.kind else {
+            return Some("requires occurrences at a time of day, not an interval");
+        };
+        let budget = SearchStepBudget::for_single_query();
+        let day = |at: Timestamp| set.zone.to_local(to_unix_seconds(at)).div_euclid(DAY_S);
+        let mut next = self.next_unadjusted_after(from, &budget);
+        let mut last = None;
+        // Enough for two weeks, to cover rules that differ by weekday.
+        for _ in 0..14 {
+            let NextOccurrence::At(at) = next else { break };
+            if last == Some(day(at)) {
+                return Some("requires at most one occurrence a day");
+            }
+            last = Some(day(at));
+            next = self.next_unadjusted_after(at, &budget);
+        }
+        None
+    }
+
+    /// Returns the first occurrence strictly after `after`, before jitter and calendars.
+    fn next_unadjusted_after(&self, after: Timestamp, budget: &SearchStepBudget) -> NextOccurrence {
+        let Some(mut steps) = budget.steps_for_next_search() else {
+            return NextOccurrence::GaveUp { searched_until: after };
+        };
+        let granted = steps.remaining();
+        match &self.kind {
+            RecurrenceKind::AfterAcceptance { .. } | RecurrenceKind::Manual => NextOccurrence::Exhausted,
+            RecurrenceKind::Once(at) if *at > after => NextOccurrence::At(*at),
+            RecurrenceKind::Once(_) => NextOccurrence::Exhausted,
+            RecurrenceKind::Every { every_ms, anchor } => {
+                budget.spend(granted, granted);
+                next_multiple(*every_ms, *anchor, after)
+            }
+            RecurrenceKind::Rules(set) => {
+                let next = next_rule_set_occurrence(set, after, &mut steps);
+                budget.spend(granted, steps.remaining());
+                next
+            }
+        }
+    }
+
+    /// Returns the first occurrence at or after `from`, the time of acceptance.
+    ///
+    /// For [`Schedule::Now`] that is `from`, for [`Schedule::In`] `from` plus the delay, and for [`Schedule::At`] its instant, even if it
+    /// has passed: the caller decides whether to accept a late one-shot.
+    pub fn first_from(&self, from: Timestamp) -> NextOccurrence {
+        match &self.kind {
+            RecurrenceKind::AfterAcceptance { delay_ms } => {
+                NextOccurrence::At(from.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)))
+            }
+            RecurrenceKind::Once(at) => NextOccurrence::At(*at),
+            RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_) | RecurrenceKind::Manual => {
+                self.next_after(from.plus_millis(-1))
+            }
+        }
+    }
+
+    /// Moves occurrences on closed days to open ones, if the task's bounds ask for it.
+    #[must_use]
+    pub(crate) fn with_calendars(mut self, calendars: &Calendars) -> Self {
+        self.calendars =
+            (self.on_closed != ClosedTimePolicy::Skip && !calendars.is_empty()).then(|| Arc::new(calendars.clone()));
+        self
+    }
+
+    /// Whether the schedule can have more than one occurrence.
+    pub fn is_periodic(&self) -> bool {
+        matches!(self.kind, RecurrenceKind::Every { .. } | RecurrenceKind::Rules(_))
+    }
+
+    /// Counts the occurrences at or after `from` and before `to`, stopping at `most`.
+    pub fn count_in(&self, from: Timestamp, to: Timestamp, most: u64) -> u64 {
+        let occurrences =
+            std::iter::successors(self.next_after(from.plus_millis(-1)).at(), |at| self.next_after(*at).at());
+        (0..most).zip(occurrences).take_while(|(_, at)| *at < to).count() as u64
+    }
+
+    /// Returns the last occurrence at or after `from` and before `to`. Costs about forty searches.
+    pub fn latest_in(&self, from: Timestamp, to: Timestamp) -> Option<Timestamp> {
+        find_last_occurrence(|after| self.next_after(after), from, to)
+    }
+}
+
+/// Returns the last occurrence at or after `from` and before `to`, by bisection.
+pub(super) fn find_last_occurrence(
+    next_after: impl Fn(Timestamp) -> NextOccurrence,
+    from: Timestamp,
+    to: Timestamp,
+) -> Option<Timestamp> {
+    let within = |after: Timestamp| next_after(after).at().filter(|at| *at < to);
+    let mut low = from.plus_millis(-1);
+    let mut latest = within(low)?;
+    let mut high = to;
+    // Invariant: an occurrence lies after `low`, and none between `high` and `to`.
+    while high.millis_since(low) > 1 {
+        let middle = low.plus_millis(high.millis_since(low) / 2);
+        match within(middle) {
+            Some(at) => (low, latest) = (at.plus_millis(-1).max(middle), at),
+            None => high = middle,
+        }
+    }
+    Some(latest)
+}
+
+/// Compiles the RRULEs.
+fn compile_rules(
+    rules: &[String],
+    dtstart: Timestamp,
+    zone: &Zone,
+    dst: DstPolicy,
+) -> Result<Vec<Rule>, ScheduleError> {
+    if rules.is_empty() {
+        return Err(ScheduleError::Missing {
+            form: "rrule",
+            part: "the rule",
+            expected: "at least one, for example FREQ=DAILY;BYHOUR=9;BYMINUTE=0;BYSECOND=0",
+        });
+    }
+    check_size("rrule", "the number of rules", rules.len(), RULES_MAX)?;
+    rules.iter().map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst)).collect()
+}
+
+/// Returns the dates in whole seconds, the resolution of iCalendar.
+fn dates_to_seconds(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>, ScheduleError> {
+    check_size("rrule", part, dates.len(), DATES_MAX)?;
+    Ok(dates.iter().map(|date| to_unix_seconds(*date)).collect())
+}
+
+/// Returns the first occurrence of a rule set after `after`.
+fn next_rule_set_occurrence(set: &RuleSet, after: Timestamp, steps: &mut RemainingSearchSteps) -> NextOccurrence {
+    match set.next(to_unix_seconds(after) + 1, steps) {
+        Ok(second) => NextOccurrence::At(from_unix_seconds(second)),
+        Err(SearchError::End) => NextOccurrence::Exhausted,
+        Err(SearchError::Budget { until }) => {
+            NextOccurrence::GaveUp { searched_until: from_unix_seconds(until).max(after) }
+        }
+    }
+}
+
+/// Checks an interval and returns it.
+fn checked_interval(every_ms: u64) -> Result<i64, ScheduleError> {
+    match i64::try_from(every_ms) {
+        Ok(ms) if (INTERVAL_MS_MIN..=INTERVAL_MS_MAX).contains(&ms) => Ok(ms),
+        _ => Err(ScheduleError::invalid(
+            "every",
+            "interval",
+            &format_duration(every_ms),
+            format!(
+                "{} to {}, for example 5m",
+                format_duration(INTERVAL_MS_MIN.unsigned_abs()),
+                format_duration(INTERVAL_MS_MAX.unsigned_abs())
+            ),
+        )),
+    }
+}
+
+/// Returns the first instant after `after` that is `anchor` plus a multiple of `every_ms`.
+fn next_multiple(every_ms: i64, anchor: Timestamp, after: Timestamp) -> NextOccurrence {
+    if after < anchor {
+        return NextOccurrence::At(anchor);
+    }
+    let steps = after.millis_since(anchor) / every_ms + 1;
+    match steps.checked_mul(every_ms).and_then(|ms| ms.checked_add(anchor.as_millis())) {
+        Some(ms) if ms <= Timestamp::MAX.as_millis() => NextOccurrence::At(Timestamp::from_millis(ms)),
+        _ => NextOccurrence::Exhausted,
+    }
+}

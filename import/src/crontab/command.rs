@@ -1,0 +1,75 @@
+//! Commands and variables, which crontabs and anacrontabs treat alike.
+
+use crate::plan::JobDraft;
+use crate::shell;
+use sched_proto::action::CommandAction;
+use std::collections::BTreeMap;
+
+/// Variables that change the mail of a cron.
+const MAIL_VARIABLES: [&str; 4] = ["MAILFROM", "MAILSUBJECT", "CONTENT_TYPE", "CONTENT_TRANSFER_ENCODING"];
+
+/// Parts of a command whose effect depends on other schedulers of the machine.
+const MACHINE_DIFFERENCES: [(&[&str], &str); 3] = [
+    (
+        &["/run/systemd/system"],
+        "tests for systemd: on a machine with systemd, a timer usually does its work; import that timer instead",
+    ),
+    (
+        &["anacron"],
+        "depends on anacron: where that is installed, the jobs are in /etc/anacrontab; import either that file or this job",
+    ),
+    (
+        &["/etc/cron.hourly", "/etc/cron.daily", "/etc/cron.weekly", "/etc/cron.monthly"],
+        "many scripts in this folder end at once on a machine with systemd, since timers do their work; import the timers too",
+    ),
+];
+
+pub(super) type Variables = BTreeMap<String, String>;
+
+pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraft) {
+    match minutes.map(|minutes| (minutes, minutes.parse::<u32>())) {
+        None | Some((_, Ok(0))) => {}
+        Some((_, Ok(minutes))) => {
+            draft.jitter_ms = u64::from(minutes) * 60_000;
+            draft.report_difference(
+                "the random delay is one for all jobs there, until the cron restarts; here each run has its own",
+            );
+        }
+        Some((text, Err(_))) => draft.left_out.push(format!("RANDOM_DELAY={text}")),
+    }
+}
+
+/// Returns the shell that runs a command, and carries over who hears of its failure.
+pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDraft) -> CommandAction {
+    draft.start_once();
+    let addresses = env.get("MAILTO").into_iter().flat_map(|list| list.split(','));
+    for address in addresses.map(str::trim).filter(|address| !address.is_empty()) {
+        draft.mail_on_failure(address);
+    }
+    let of_mail = MAIL_VARIABLES.iter().filter(|name| env.contains_key(**name));
+    draft.left_out.extend(of_mail.map(|name| format!("the effect of {name} on mails")));
+    let of_machine = MACHINE_DIFFERENCES.iter().filter(|(parts, _)| parts.iter().any(|part| command.contains(part)));
+    draft.differences.extend(of_machine.map(|(_, what)| (*what).to_owned()));
+    draft.differences.extend(shell::exit_code_differences(command));
+    let dir = env.get("HOME").cloned();
+    let shell = env.get("SHELL").map_or("/bin/sh", String::as_str).to_owned();
+    CommandAction {
+        argv: vec![shell, "-c".to_owned(), command.to_owned()],
+        env,
+        dir,
+        user: Some(user.to_owned()),
+        // Services that a job restarts stay.
+        keep_processes: true,
+        ..CommandAction::default()
+    }
+}
+
+/// Splits off the first words.
+pub(super) fn split_words(text: &str, words: usize) -> (&str, &str) {
+    let mut rest = text;
+    for _ in 0..words {
+        rest = rest.trim_start();
+        rest = &rest[rest.find(char::is_whitespace).unwrap_or(rest.len())..];
+    }
+    (text[..text.len() - rest.len()].trim(), rest.trim_start())
+}

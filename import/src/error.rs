@@ -1,0 +1,17 @@
+//! The error of translating a schedule.
+//!
+//! Its variants separate jobs that are broken in the other system from valid jobs that cannot be imported.
+
+/// Why a schedule of another system has no counterpart here.
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
+pub enum TranslationError {
+    /// The other system refuses it.
+    #[error("{0}")]
+    Refused(String),
+    /// The other system accepts it without a complaint.
+    #[error("never runs there: no time matches")]
+    Never,
+    /// The other system runs it, but not at times that a schedule can name.
+    #[error("{0}")]
+    Unsupported(String),
+}
