@@ -98,13 +98,13 @@ impl Trigger {
     /// Returns the first run after an instant.
     pub(crate) fn next_after(&self, zone: &TimeZone, after: Timestamp) -> Option<Timestamp> {
         let mut at = LocalTime::from_instant(zone, to_unix_seconds(after) + 1);
-        let mut look = 0;
+        let mut position = 0;
         for _ in 0..SEARCH_STEPS_MAX {
-            if look == FIELD_COUNT {
+            if position == FIELD_COUNT {
                 return at.to_instant(zone).map(from_unix_seconds);
             }
-            let part = if look < WEEKDAY_POSITION { look } else { look - 1 };
-            let found = match look {
+            let part = if position < WEEKDAY_POSITION { position } else { position - 1 };
+            let found = match position {
                 WEEKDAY_POSITION => {
                     let weekday = at.to_datetime()?.weekday().to_sunday_zero_offset();
                     (self.fields.weekdays.numbers >> weekday & 1 == 1).then_some(at.parts[part])
@@ -115,12 +115,12 @@ impl Trigger {
                 if value != at.parts[part] {
                     at = at.with_part(part, value);
                 }
-                look += 1;
+                position += 1;
                 continue;
             }
-            let (next, reached) = at.increment_part(if look == WEEKDAY_POSITION { part } else { part - 1 });
+            let (next, reached) = at.increment_part(if position == WEEKDAY_POSITION { part } else { part - 1 });
             at = at.advance_to(zone, &next)?;
-            look = if reached < WEEKDAY_POSITION { reached } else { reached + 1 };
+            position = if reached < WEEKDAY_POSITION { reached } else { reached + 1 };
         }
         None
     }

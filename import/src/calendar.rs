@@ -317,7 +317,7 @@ impl Reader<'_> {
                 Ok((at, moved)) => drop(moves.insert(at, moved)),
                 // The event is named when it is read by itself. The series keeps its times.
                 Err(Failure::Event(_)) => {}
-                Err(refused) => return Err(refused),
+                Err(rejected) => return Err(rejected),
             }
         }
         Ok(moves)
@@ -474,7 +474,7 @@ impl Reader<'_> {
                 }
                 // The instance is added to the calendar, and the series keeps its time.
                 Err(Failure::Event(problem)) => self.skip_event(instance, problem),
-                Err(refused) => return Err(refused),
+                Err(rejected) => return Err(rejected),
             }
         }
         exceptions.extend(moved);

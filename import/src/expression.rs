@@ -26,7 +26,7 @@ pub(crate) struct Translation {
     pub(crate) form: ScheduleForm,
     /// The zone that it names itself.
     pub(crate) zone: Option<String>,
-    pub(crate) answers: SearchBehavior,
+    pub(crate) search: SearchBehavior,
     /// The candidates of a search in the other system, by the local clock; empty if that is `form`.
     pub(crate) pool: Vec<NativeCron>,
 }
@@ -44,7 +44,7 @@ pub(crate) enum SearchBehavior {
     /// It does not.
     Fixed,
     /// In repeated time, it finds runs of the second pass only if it is asked in that pass.
-    PassOfQuestion,
+    SamePass,
     /// It finds no run at a local time that is before the time of the question.
     LaterOnTheClock,
     /// It finds no run at the local time of the question. `weeks` also leaves out weeks.
@@ -86,7 +86,7 @@ const SKIPPED_RUNS_MAX: usize = 2 * 3600;
 
 /// Runs there.
 struct SourceSchedule {
-    answers: SearchBehavior,
+    search: SearchBehavior,
     zone: TimeZone,
     /// All candidates for the answers.
     runs: Recurrence,
@@ -94,10 +94,10 @@ struct SourceSchedule {
 
 impl SourceSchedule {
     fn next_after(&self, after: Timestamp) -> Option<Timestamp> {
-        if let SearchBehavior::Trigger(trigger) = &self.answers {
+        if let SearchBehavior::Trigger(trigger) = &self.search {
             return trigger.next_after(&self.zone, after);
         }
-        let delay = match self.answers {
+        let delay = match self.search {
             SearchBehavior::SecondsAfterGap(seconds) => seconds,
             _ => 0,
         };
@@ -115,9 +115,9 @@ impl SourceSchedule {
     }
 
     fn accepts(&self, after: Timestamp, at: Timestamp) -> bool {
-        match &self.answers {
+        match &self.search {
             SearchBehavior::Fixed | SearchBehavior::SecondsAfterGap(_) | SearchBehavior::Trigger(_) => true,
-            SearchBehavior::PassOfQuestion => {
+            SearchBehavior::SamePass => {
                 !is_repeated_local_time(&self.zone, at) || is_repeated_local_time(&self.zone, after)
             }
             SearchBehavior::LaterOnTheClock => to_local_time(&self.zone, at) > to_local_time(&self.zone, after),
@@ -180,7 +180,7 @@ impl Expression {
                 ScheduleForm::Other(schedule) => schedule.clone(),
             };
             let runs = compile_schedule(&runs, context.zones)?;
-            Ok(SourceSchedule { answers: part.answers, zone: time_zone.clone().unwrap_or(TimeZone::UTC), runs })
+            Ok(SourceSchedule { search: part.search, zone: time_zone.clone().unwrap_or(TimeZone::UTC), runs })
         });
         Ok(Self { there: there.collect::<Result<_, _>>()?, schedule, words, here })
     }
@@ -197,12 +197,12 @@ impl Expression {
 
     /// Compares the runs from an instant on, and after the next clock changes. Each line names runs that are only in one place.
     pub fn differences(&self, now: Timestamp) -> Vec<String> {
-        let Some(there) = self.there.iter().find(|there| there.answers != SearchBehavior::Fixed) else {
+        let Some(there) = self.there.iter().find(|there| there.search != SearchBehavior::Fixed) else {
             return Vec::new();
         };
-        let why = match there.answers {
+        let why = match there.search {
             SearchBehavior::Fixed => "",
-            SearchBehavior::PassOfQuestion => {
+            SearchBehavior::SamePass => {
                 "it is asked while the clock repeats its times, and finds those of the second pass"
             }
             SearchBehavior::LaterOnTheClock => {
@@ -270,7 +270,7 @@ fn compile_schedule(schedule: &Schedule, zones: &dyn Zones) -> Result<Recurrence
 
 impl From<ScheduleForm> for Translation {
     fn from(form: ScheduleForm) -> Self {
-        Self { form, zone: None, answers: SearchBehavior::Fixed, pool: Vec::new() }
+        Self { form, zone: None, search: SearchBehavior::Fixed, pool: Vec::new() }
     }
 }
 

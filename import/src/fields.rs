@@ -44,7 +44,7 @@ pub(crate) struct SyntaxRules {
 /// See [`SyntaxRules::start`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum StepWithoutEndRule {
-    Refused,
+    Rejected,
     /// The step is ignored.
     Alone,
     /// It continues to the last number of the field.
@@ -54,7 +54,7 @@ pub(crate) enum StepWithoutEndRule {
 /// See [`SyntaxRules::reversed`].
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum ReversedRange {
-    Refused,
+    Rejected,
     /// It is accepted and contains nothing.
     Empty,
     /// It continues at the first number of the field.
@@ -63,7 +63,7 @@ pub(crate) enum ReversedRange {
 
 /// The forms of this system.
 pub(crate) const NATIVE_SYNTAX: SyntaxRules =
-    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Refused };
+    SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Rejected };
 /// Like [`NATIVE_SYNTAX`], but `?` is not a wildcard.
 pub(crate) const STAR_ONLY_SYNTAX: SyntaxRules = SyntaxRules { open: "*", ..NATIVE_SYNTAX };
 
@@ -106,12 +106,12 @@ impl FieldSpec {
             match (step, forms.start) {
                 (None, _) | (_, StepWithoutEndRule::Alone) => (first, first),
                 (Some(_), StepWithoutEndRule::ToEnd) => (first, self.end.max(first)),
-                (Some(_), StepWithoutEndRule::Refused) => return Err(self.invalid_value_error(text)),
+                (Some(_), StepWithoutEndRule::Rejected) => return Err(self.invalid_value_error(text)),
             }
         };
         match forms.reversed {
             _ if first <= last => Ok(range_bits(first, last, by)),
-            ReversedRange::Refused => Err(self.invalid_value_error(text)),
+            ReversedRange::Rejected => Err(self.invalid_value_error(text)),
             ReversedRange::Empty => Ok(0),
             ReversedRange::Round => {
                 let size = usize::from(self.end - self.least) + 1;

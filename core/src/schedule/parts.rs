@@ -67,10 +67,10 @@ impl RruleParts {
         let upper = text.trim().to_ascii_uppercase();
         let body = upper.strip_prefix("RRULE:").unwrap_or(&upper).trim_end_matches(';');
         let mut pairs: Vec<(&str, &str)> = Vec::new();
-        for piece in body.split(';') {
-            let (name, value) = match piece.split_once('=') {
+        for part in body.split(';') {
+            let (name, value) = match part.split_once('=') {
                 Some((name, value)) => (canonical_part_name(name.trim()), value.trim()),
-                None => return Err(invalid("part", piece, "NAME=VALUE, for example FREQ=DAILY")),
+                None => return Err(invalid("part", part, "NAME=VALUE, for example FREQ=DAILY")),
             };
             if pairs.iter().any(|(seen, _)| *seen == name) {
                 return Err(contradiction_error(format!("{name} is given twice"), "give all its values in one list"));

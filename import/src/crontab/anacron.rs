@@ -77,9 +77,9 @@ fn translate_period(period: &str, minute: u32, context: &Context<'_>) -> Result<
         "@monthly" => "1 * *",
         "@yearly" | "@annually" => "1 1 *",
         _ => {
-            let refused = |_| TranslationError::Refused(format!("{period:?} is not a period"));
+            let rejected = |_| TranslationError::Refused(format!("{period:?} is not a period"));
             let schedule = Schedule::Every {
-                every_ms: u64::from(period.parse::<u16>().map_err(refused)?) * u64::from(DAY_MINUTES) * 60_000,
+                every_ms: u64::from(period.parse::<u16>().map_err(rejected)?) * u64::from(DAY_MINUTES) * 60_000,
                 anchor: Timestamp::from_millis(i64::from(minute) * 60_000),
             };
             return Expression::new(vec![non_cron_translation(schedule)], context);

@@ -25,8 +25,8 @@ struct LibraryRules {
 /// Accepts every form. Each library states where it differs.
 const LENIENT: LibraryRules =
     LibraryRules { forms: NATIVE_SYNTAX, last: true, workdays: true, repeats: true, large_steps: true };
-const SYNTAX_REFUSING_STEP_WITHOUT_END: SyntaxRules =
-    SyntaxRules { start: StepWithoutEndRule::Refused, ..NATIVE_SYNTAX };
+const SYNTAX_REJECTING_STEP_WITHOUT_END: SyntaxRules =
+    SyntaxRules { start: StepWithoutEndRule::Rejected, ..NATIVE_SYNTAX };
 
 impl LibraryRules {
     /// Reads five fields, or six with the second first. Returns the texts of the day fields too.
@@ -116,7 +116,7 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
     let first_second = i64::from(fields.seconds.numbers.trailing_zeros());
     let fold = if again { RepeatedTimePolicy::Both } else { RepeatedTimePolicy::First };
     Ok(Translation {
-        answers: match first_second {
+        search: match first_second {
             0 => SearchBehavior::Fixed,
             second => SearchBehavior::SecondsAfterGap(second),
         },
@@ -126,7 +126,7 @@ pub(super) fn translate_npm_cron(text: &str, context: &Context<'_>) -> Result<Tr
 
 /// Reads an expression of croner.
 pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationError> {
-    let library = LibraryRules { forms: SYNTAX_REFUSING_STEP_WITHOUT_END, large_steps: false, ..LENIENT };
+    let library = LibraryRules { forms: SYNTAX_REJECTING_STEP_WITHOUT_END, large_steps: false, ..LENIENT };
     // A `+` before the weekday makes both day fields necessary.
     let (before, weekday) = text.rsplit_once(' ').unwrap_or(("", text));
     let both = weekday.starts_with('+');
@@ -149,7 +149,7 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
 /// Reads an expression of node-cron.
 pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
     let library = LibraryRules {
-        forms: SyntaxRules { reversed: ReversedRange::Round, ..SYNTAX_REFUSING_STEP_WITHOUT_END },
+        forms: SyntaxRules { reversed: ReversedRange::Round, ..SYNTAX_REJECTING_STEP_WITHOUT_END },
         ..LENIENT
     };
     let (fields, ..) = library.read(text)?;

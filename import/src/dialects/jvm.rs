@@ -50,7 +50,7 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
         fields.weekdays = WEEKDAY.field_from_bits("", 1 << 5);
         written.push(fields.to_native_cron()?);
     }
-    Ok(Translation { answers: SearchBehavior::LaterOnTheClock, ..ScheduleForm::Cron(written, DST_HANDLING).into() })
+    Ok(Translation { search: SearchBehavior::LaterOnTheClock, ..ScheduleForm::Cron(written, DST_HANDLING).into() })
 }
 
 fn parse_quartz_list(unit: &FieldSpec, text: &str) -> Result<u64, TranslationError> {
@@ -140,5 +140,5 @@ pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationErr
             WEEKDAY_WILDCARD_INCLUDES_7.parse_field(weekday, NATIVE_SYNTAX)?,
         )
     };
-    Ok(Translation { answers: SearchBehavior::LaterOnTheClock, ..fields.to_translation(DST_HANDLING)? })
+    Ok(Translation { search: SearchBehavior::LaterOnTheClock, ..fields.to_translation(DST_HANDLING)? })
 }

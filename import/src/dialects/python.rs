@@ -31,7 +31,7 @@ pub(super) fn translate_apscheduler(text: &str) -> Result<Translation, Translati
         Fields::from_five_fields(field(&MINUTE, minute)?, field(&HOUR, hour)?, days, field(&MONTH, month)?, weekdays);
     let trigger = Box::new(Trigger { fields: fields.clone(), last_day });
     Ok(Translation {
-        answers: SearchBehavior::Trigger(trigger),
+        search: SearchBehavior::Trigger(trigger),
         ..fields.to_translation((SkippedTimePolicy::Later, RepeatedTimePolicy::Both))?
     })
 }
@@ -58,7 +58,7 @@ fn parse_apscheduler_list_item(unit: &FieldSpec, item: &str) -> Result<u64, Tran
 /// Reads the arguments of `crontab(…)`, such as `crontab(minute=0, hour='*/3')`. Those left out are `*`.
 pub(super) fn translate_celery(text: &str) -> Result<Translation, TranslationError> {
     const SYNTAX_RULES: SyntaxRules =
-        SyntaxRules { open: "*", start: StepWithoutEndRule::Refused, reversed: ReversedRange::Round };
+        SyntaxRules { open: "*", start: StepWithoutEndRule::Rejected, reversed: ReversedRange::Round };
     let mut fields = Fields::from_five_fields(
         MINUTE.wildcard(),
         HOUR.wildcard(),

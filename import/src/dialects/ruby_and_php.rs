@@ -71,7 +71,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
         Some(weeks) => ScheduleForm::Other(nth_week_schedule(&fields, weeks, fold, zone.as_deref(), context)?),
     };
     let weeks = weeks.map(|weeks| WeekFilter { days: if is_open { 0 } else { fields.days.numbers }, ..weeks });
-    Ok(Translation { form, zone, answers: SearchBehavior::OtherTimeOnTheClock { weeks }, pool: written })
+    Ok(Translation { form, zone, search: SearchBehavior::OtherTimeOnTheClock { weeks }, pool: written })
 }
 
 fn parse_fugit_field(unit: &FieldSpec, text: &str) -> Result<Field, TranslationError> {
@@ -111,9 +111,9 @@ fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
     let mut weeks = Vec::new();
     // A star adds nothing; if nothing else does, every day is allowed.
     for item in text.split(',').filter(|item| *item != "*") {
-        let refused = || WEEKDAY.invalid_value_error(item);
+        let rejected = || WEEKDAY.invalid_value_error(item);
         let (day, week) = match item.split_once('%') {
-            Some((day, week)) => (day, Some(parse_week_filter(week).ok_or_else(refused)?)),
+            Some((day, week)) => (day, Some(parse_week_filter(week).ok_or_else(rejected)?)),
             None => (item, None),
         };
         weeks.push(week);
@@ -122,7 +122,7 @@ fn parse_fugit_weekdays(text: &str) -> Result<Weekdays, TranslationError> {
                 "l" | "last" => Some(-1),
                 nth => nth.parse().ok().filter(|nth| *nth != 0 && (-5..=5).contains(nth)),
             };
-            nths.push((WEEKDAY_SUNDAY_0_OR_7.parse_number(day)? % 7, nth.ok_or_else(refused)?));
+            nths.push((WEEKDAY_SUNDAY_0_OR_7.parse_number(day)? % 7, nth.ok_or_else(rejected)?));
             continue;
         }
         let (range, step) = day.split_once('/').unwrap_or((day, ""));

@@ -24,7 +24,7 @@ fn expand_shorthand(word: &str) -> &str {
 
 /// Reads `[weekdays] [[year-]month-day] [hour:minute[:second]] [zone]`.
 pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
-    let refused = |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
+    let rejected = |what: &str| TranslationError::Refused(format!("{text:?} is not valid there: {what}"));
     let mut words: Vec<&str> = text.split_ascii_whitespace().collect();
     let may_have_zone = words.len() > 1;
     let zone = words.pop_if(|word| may_have_zone && context.zones.zone(word).is_some()).map(str::to_owned);
@@ -39,19 +39,19 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
     let date = words.next_if(|word| word.contains(['-', '~'])).unwrap_or("*-*-*");
     let time = words.next().unwrap_or("0:0:0");
     if let Some(rest) = words.next() {
-        return Err(refused(&format!("{rest:?} is left over")));
+        return Err(rejected(&format!("{rest:?} is left over")));
     }
     let (year_and_month, day, is_back) = match (date.rsplit_once('~'), date.rsplit_once('-')) {
         (Some((before, day)), _) => (before, day, true),
         (None, Some((before, day))) => (before, day, false),
-        (None, None) => return Err(refused("a date has a month and a day")),
+        (None, None) => return Err(rejected("a date has a month and a day")),
     };
     let (year, month) = year_and_month.split_once('-').unwrap_or(("*", year_and_month));
     let parts: Vec<&str> = time.split(':').collect();
     let (hour, minute, second) = match parts[..] {
         [hour, minute] => (hour, minute, "0"),
         [hour, minute, second] => (hour, minute, second),
-        _ => return Err(refused("a time has an hour and a minute")),
+        _ => return Err(rejected("a time has an hour and a minute")),
     };
     if second.replace("..", "").contains('.') {
         let what = "fractions of a second have no counterpart here";
@@ -71,7 +71,7 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
     let written = simplify_last_weekday(fields).to_native_cron()?;
     Ok(Translation {
         zone,
-        answers: SearchBehavior::PassOfQuestion,
+        search: SearchBehavior::SamePass,
         pool: vec![written.clone()],
         form: ScheduleForm::Cron(vec![written], (SkippedTimePolicy::Skip, RepeatedTimePolicy::First)),
     })
@@ -159,12 +159,12 @@ fn translate_years(text: &str) -> Result<Option<String>, TranslationError> {
     if text == "*" {
         return Ok(None);
     }
-    let refused = || TranslationError::Refused(format!("year {text:?} is not valid there"));
+    let rejected = || TranslationError::Refused(format!("year {text:?} is not valid there"));
     let year = |text: &str| match text.parse::<u32>() {
         Ok(year @ ..70) => Ok((2000 + year).to_string()),
         Ok(year @ ..100) => Ok((1900 + year).to_string()),
         Ok(year @ 1970..=2199) => Ok(year.to_string()),
-        _ => Err(refused()),
+        _ => Err(rejected()),
     };
     let items = text.split(',').map(|item| {
         let (range, step) =

@@ -39,7 +39,7 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
 
 fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Result<Field, TranslationError> {
     const SYNTAX_RULES: SyntaxRules =
-        SyntaxRules { open: "*", start: StepWithoutEndRule::Refused, reversed: ReversedRange::Empty };
+        SyntaxRules { open: "*", start: StepWithoutEndRule::Rejected, reversed: ReversedRange::Empty };
     if let Some((first, last)) = item.split_once('~')
         && !is_debian
     {

@@ -195,8 +195,8 @@ impl Command {
         let program = specifiers.expand(program)?;
         let is_name = !program.contains('/') && program.starts_with(|c: char| c.is_alphanumeric() || c == '_');
         let is_repeated = |prefix: char| prefixes.matches(prefix).count() > if prefix == '!' { 2 } else { 1 };
-        let is_refused = prefixes.chars().any(is_repeated) || (prefixes.contains('+') && prefixes.contains('!'));
-        if is_refused || !(is_name || program.starts_with(['/', HOME])) {
+        let is_rejected = prefixes.chars().any(is_repeated) || (prefixes.contains('+') && prefixes.contains('!'));
+        if is_rejected || !(is_name || program.starts_with(['/', HOME])) {
             return Err(format!(
                 "{first:?} is not understood; expected a name or an absolute path after the prefixes @, -, :, +, ! or !!"
             ));
@@ -221,7 +221,7 @@ impl Command {
 
     /// Returns the words, unless one is known only when the command starts.
     pub(super) fn argv(&self) -> Option<Vec<String>> {
-        let text = |piece: &WordPart| match piece {
+        let text = |part: &WordPart| match part {
             WordPart::Text(text) => Some(text.clone()),
             WordPart::Value(_) | WordPart::Words(_) => None,
         };
@@ -232,7 +232,7 @@ impl Command {
 
     /// Returns the variables that are not replaced yet, and whether each is split into words.
     pub(super) fn variables(&self) -> impl Iterator<Item = (&str, bool)> {
-        self.arguments.iter().flatten().filter_map(|piece| match piece {
+        self.arguments.iter().flatten().filter_map(|part| match part {
             WordPart::Text(_) => None,
             WordPart::Value(name) => Some((name.as_str(), false)),
             WordPart::Words(name) => Some((name.as_str(), true)),
@@ -246,7 +246,7 @@ impl Command {
     /// Writes the command for a shell, which replaces the variables and nothing else. If a setting that gives a variable its value was left
     /// out, a missing value fails the run: `rm -r /srv/${NAME}` must not start without it.
     pub(super) fn to_shell_command(&self, lesser_user: Option<&str>, has_file: bool) -> String {
-        let written = |piece: &WordPart| match piece {
+        let written = |part: &WordPart| match part {
             WordPart::Text(text) => quote(text),
             WordPart::Value(name) if has_file || name.ends_with("_DIRECTORY") => format!("\"${{{name}?}}\""),
             WordPart::Value(name) => format!("\"${{{name}}}\""),
@@ -282,7 +282,7 @@ fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Ve
             None => Vec::new(),
         });
     }
-    let (mut pieces, mut text, mut rest) = (Vec::new(), String::new(), word);
+    let (mut parts, mut text, mut rest) = (Vec::new(), String::new(), word);
     while let Some((before, after)) = rest.split_once('$') {
         text.push_str(before);
         let braced = after.strip_prefix('{').and_then(|inner| inner.split_once('}'));
@@ -295,18 +295,18 @@ fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Ve
         match env.get(name) {
             Some(value) => text.push_str(value),
             None if is_variable_name(name) => {
-                pieces.extend((!text.is_empty()).then(|| WordPart::Text(std::mem::take(&mut text))));
-                pieces.push(WordPart::Value(name.to_owned()));
+                parts.extend((!text.is_empty()).then(|| WordPart::Text(std::mem::take(&mut text))));
+                parts.push(WordPart::Value(name.to_owned()));
             }
             None => {}
         }
         rest = after;
     }
     text.push_str(rest);
-    if !text.is_empty() || pieces.is_empty() {
-        pieces.push(WordPart::Text(text));
+    if !text.is_empty() || parts.is_empty() {
+        parts.push(WordPart::Text(text));
     }
-    Ok(vec![pieces])
+    Ok(vec![parts])
 }
 
 /// The meaning of a backslash.
