@@ -64,11 +64,10 @@ pub fn read(bytes: &[u8], options: &Options<'_>) -> Result<Events, String> {
 
 fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     let file = File::read(bytes, options)?;
-    let work = StepBudget::new(options.steps);
     let names = ZoneResolver {
         zones: options.zones,
         definitions: file.definitions,
-        work: &work,
+        work: StepBudget::new(options.steps),
         until: options.until,
         known: RefCell::default(),
     };
@@ -77,7 +76,6 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     let mut reader = Reader {
         clock: clock.ok_or_else(|| Problem::new(1, format!("time zone {zone:?} is not known")))?,
         names,
-        work: &work,
         replaced: BTreeSet::new(),
         uses_clock: false,
         events: Events {
@@ -181,7 +179,6 @@ type SeriesMoves = BTreeMap<Timestamp, Option<SeriesMove>>;
 
 struct Reader<'a> {
     names: ZoneResolver<'a>,
-    work: &'a StepBudget,
     /// Zone of days, and of times that name none.
     clock: TimeZone,
     /// Whether an event depends on that zone.
@@ -249,7 +246,7 @@ impl Reader<'_> {
             let read = |line: &Line, text: &str| self.parse_instant(line, text, &series);
             let from = self.events.from.plus_millis(-reach - DAY_MS);
             let until = self.events.until.plus_millis(ahead);
-            let times = self.work.expand_series(&series, &event.rules, &event.dates, &read, from, until)?;
+            let times = self.names.work.expand_series(&series, &event.rules, &event.dates, &read, from, until)?;
             (times, self.parse_periods(event, &series)?)
         } else {
             (vec![series.first], Vec::new())
@@ -464,7 +461,7 @@ impl Reader<'_> {
         let mut moved = Vec::new();
         for instance in instances {
             let Some(line) = &instance.instance else { continue };
-            self.work.spend(line, STEPS_PER_OVERRIDE_COMPARISON)?;
+            self.names.work.spend(line, STEPS_PER_OVERRIDE_COMPARISON)?;
             match self.parse_exception(line, &line.value, series) {
                 Ok(exception) => {
                     if exceptions.contains(&exception) {

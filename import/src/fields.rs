@@ -30,6 +30,10 @@ pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { most: 7, ..WEEKD
 /// The same, but wildcards and steps without an end include 7.
 pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec { end: 7, ..WEEKDAY_SUNDAY_0_OR_7 };
 
+/// Full names of the weekdays, from Monday.
+pub(crate) const WEEKDAY_NAMES: [&str; 7] =
+    ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
+
 /// A system's handling of the forms on which systems disagree.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SyntaxRules {

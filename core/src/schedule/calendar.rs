@@ -131,9 +131,8 @@ impl WallClockRule {
     }
 
     /// Returns the first selected day from `day` on in a period of the rule.
-    fn next_day(&self, day: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
+    fn next_day(&self, mut day: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let last = self.end.div_euclid(DAY_S).min(civil::LAST_DAY);
-        let mut day = day;
         loop {
             day = self.days.next_selected_day(day, last, steps)?;
             if self.interval == 1 {

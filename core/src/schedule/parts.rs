@@ -68,14 +68,16 @@ impl RruleParts {
         let body = upper.strip_prefix("RRULE:").unwrap_or(&upper).trim_end_matches(';');
         let mut pairs: Vec<(&str, &str)> = Vec::new();
         for part in body.split(';') {
-            let (name, value) = match part.split_once('=') {
-                Some((name, value)) => (canonical_part_name(name.trim()), value.trim()),
-                None => return Err(invalid("part", part, "NAME=VALUE, for example FREQ=DAILY")),
+            let (name, value) =
+                part.split_once('=').ok_or_else(|| invalid("part", part, "NAME=VALUE, for example FREQ=DAILY"))?;
+            let name = match name.trim() {
+                "BYWEEKDAY" => "BYDAY",
+                name => name,
             };
             if pairs.iter().any(|(seen, _)| *seen == name) {
                 return Err(contradiction_error(format!("{name} is given twice"), "give all its values in one list"));
             }
-            pairs.push((name, value));
+            pairs.push((name, value.trim()));
         }
         let Some((_, freq)) = pairs.iter().find(|(name, _)| *name == "FREQ") else {
             return Err(ScheduleError::Missing {
@@ -216,11 +218,6 @@ impl RruleParts {
             seconds: or_start(self.seconds, second % 60),
         }
     }
-}
-
-/// Returns the standard name of a part.
-fn canonical_part_name(name: &str) -> &str {
-    if name == "BYWEEKDAY" { "BYDAY" } else { name }
 }
 
 fn invalid(part: &str, value: &str, expected: impl Into<String>) -> ScheduleError {

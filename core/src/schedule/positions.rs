@@ -1,15 +1,10 @@
 //! BYSETPOS: selects members of each period by their position.
 
-/// Positions in the ordered members of a period; 1 is the first, -1 the last. Empty means all members.
+/// Positions in the ordered members of a period; 1 is the first, -1 the last, and none is 0. Empty means all members.
 #[derive(Clone, Debug, Default)]
-pub(super) struct BySetPositions(Vec<i16>);
+pub(super) struct BySetPositions(pub(super) Vec<i16>);
 
 impl BySetPositions {
-    /// Returns a set of positions, none of which is 0.
-    pub(super) fn new(positions: Vec<i16>) -> Self {
-        Self(positions)
-    }
-
     /// Whether all members are kept.
     pub(super) fn keeps_all(&self) -> bool {
         self.0.is_empty()
@@ -65,7 +60,7 @@ mod tests {
             (all.next_kept_index(3, 0), all.next_kept_index(3, 2), all.next_kept_index(3, 3), all.count(7)),
             (Some(0), Some(2), None, 7)
         );
-        let some = BySetPositions::new(vec![-1, 2, -4, 9]);
+        let some = BySetPositions(vec![-1, 2, -4, 9]);
         assert_eq!([0, 1, 2, 4].map(|from| some.next_kept_index(4, from)), [Some(0), Some(1), Some(3), None]);
         assert_eq!([4, 1, 2, 0, 10].map(|length| some.count(length)), [3, 1, 1, 0, 4]);
     }

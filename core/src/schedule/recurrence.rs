@@ -8,7 +8,7 @@ use super::duration::format_duration;
 use super::error::{ScheduleError, check_size};
 use super::open_days::OpenDayFinder;
 use super::rule::{Rule, RuleSet};
-use super::search::{RemainingSearchSteps, SearchError, SearchStepBudget};
+use super::search::{SearchError, SearchStepBudget};
 use super::spec::{Bounds, ClosedTimePolicy, Jitter, Schedule};
 use super::zone::{Zone, Zones};
 use crate::hash::splitmix64_finalize;
@@ -102,7 +102,13 @@ impl Recurrence {
                     Cron::Fields(fields) => {
                         let rules = fields.into_iter().map(|fields| Rule::from_cron(fields, &zone, *dst));
                         let rules = rules.collect();
-                        RecurrenceKind::Rules(Arc::new(RuleSet::new(rules, Vec::new(), Vec::new(), zone, *dst)))
+                        RecurrenceKind::Rules(Arc::new(RuleSet {
+                            rules,
+                            rdates: Vec::new(),
+                            exdates: Vec::new(),
+                            zone,
+                            dst: *dst,
+                        }))
                     }
                 }
             }
@@ -110,7 +116,7 @@ impl Recurrence {
                 let zone = Zone::find(zone, zones)?;
                 let rules = compile_rules(rules, *dtstart, &zone, *dst)?;
                 let (rdates, exdates) = (dates_to_seconds("RDATE", rdates)?, dates_to_seconds("EXDATE", exdates)?);
-                RecurrenceKind::Rules(Arc::new(RuleSet::new(rules, rdates, exdates, zone, *dst)))
+                RecurrenceKind::Rules(Arc::new(RuleSet { rules, rdates, exdates, zone, dst: *dst }))
             }
         };
         Ok(Self {
@@ -233,13 +239,19 @@ impl Recurrence {
             RecurrenceKind::Once(at) if *at > after => NextOccurrence::At(*at),
             RecurrenceKind::Once(_) => NextOccurrence::Exhausted,
             RecurrenceKind::Every { every_ms, anchor } => {
-                budget.spend(granted, granted);
+                budget.spend(0);
                 next_multiple(*every_ms, *anchor, after)
             }
             RecurrenceKind::Rules(set) => {
-                let next = next_rule_set_occurrence(set, after, &mut steps);
-                budget.spend(granted, steps.remaining());
-                next
+                let next = set.next(to_unix_seconds(after) + 1, &mut steps);
+                budget.spend(granted - steps.remaining());
+                match next {
+                    Ok(second) => NextOccurrence::At(from_unix_seconds(second)),
+                    Err(SearchError::End) => NextOccurrence::Exhausted,
+                    Err(SearchError::Budget { until }) => {
+                        NextOccurrence::GaveUp { searched_until: from_unix_seconds(until).max(after) }
+                    }
+                }
             }
         }
     }
@@ -325,21 +337,13 @@ fn compile_rules(
     rules.iter().map(|rule| Rule::from_rrule(rule, to_unix_seconds(dtstart), zone, dst)).collect()
 }
 
-/// Returns the dates in whole seconds, the resolution of iCalendar.
+/// Returns the dates in whole seconds, the resolution of iCalendar, sorted and without duplicates.
 fn dates_to_seconds(part: &'static str, dates: &[Timestamp]) -> Result<Vec<i64>, ScheduleError> {
     check_size("rrule", part, dates.len(), DATES_MAX)?;
-    Ok(dates.iter().map(|date| to_unix_seconds(*date)).collect())
-}
-
-/// Returns the first occurrence of a rule set after `after`.
-fn next_rule_set_occurrence(set: &RuleSet, after: Timestamp, steps: &mut RemainingSearchSteps) -> NextOccurrence {
-    match set.next(to_unix_seconds(after) + 1, steps) {
-        Ok(second) => NextOccurrence::At(from_unix_seconds(second)),
-        Err(SearchError::End) => NextOccurrence::Exhausted,
-        Err(SearchError::Budget { until }) => {
-            NextOccurrence::GaveUp { searched_until: from_unix_seconds(until).max(after) }
-        }
-    }
+    let mut seconds: Vec<i64> = dates.iter().copied().map(to_unix_seconds).collect();
+    seconds.sort_unstable();
+    seconds.dedup();
+    Ok(seconds)
 }
 
 /// Checks an interval and returns it.

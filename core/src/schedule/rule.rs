@@ -131,12 +131,11 @@ impl Rule {
     fn next_by_wall_clock(
         &self,
         calendar: &WallClockRule,
-        from: i64,
+        mut from: i64,
         zone: &Zone,
         dst: DstPolicy,
         steps: &mut RemainingSearchSteps,
     ) -> SearchResult {
-        let mut from = from;
         loop {
             let stretch = zone.offset_period_at(from);
             let mut next = |local: i64| match calendar.next_occurrence(local, steps) {
@@ -277,7 +276,7 @@ fn compile_wall_clock_rule(parts: &RruleParts, local: i64) -> WallClockRule {
             _ => compile_days(parts),
         },
         times: parts.times_of_day(local),
-        positions: BySetPositions::new(parts.positions.clone()),
+        positions: BySetPositions(parts.positions.clone()),
         start: local,
         end: match parts.until {
             Some(Until::Local(until)) => until,
@@ -304,7 +303,7 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
         SlotLength::Minute | SlotLength::Second => all(parts.seconds),
     };
     let times = TimesOfDay { hours, minutes: all(parts.minutes), seconds };
-    let positions = BySetPositions::new(parts.positions.clone());
+    let positions = BySetPositions(parts.positions.clone());
     // In other zones, an offset change can lead to another weekday.
     let weekly = zone.is_utc() && interval * unit.seconds() % (7 * DAY_S) == 0;
     let days = if weekly { days_on_weekday(parts, local) } else { compile_days(parts) };
@@ -314,26 +313,16 @@ fn compile_absolute_rule(parts: &RruleParts, begin: i64, local: i64, zone: &Zone
 /// RRULEs, RDATEs and EXDATEs, or one cron rule.
 #[derive(Clone, Debug)]
 pub(super) struct RuleSet {
-    rules: Vec<Rule>,
+    pub(super) rules: Vec<Rule>,
     /// Seconds, ascending, without duplicates.
-    rdates: Vec<i64>,
+    pub(super) rdates: Vec<i64>,
     /// Seconds, ascending, without duplicates.
-    exdates: Vec<i64>,
+    pub(super) exdates: Vec<i64>,
     pub(super) zone: Zone,
     pub(super) dst: DstPolicy,
 }
 
 impl RuleSet {
-    /// Returns a rule set; the dates are instants in seconds, in any order.
-    pub(super) fn new(rules: Vec<Rule>, rdates: Vec<i64>, exdates: Vec<i64>, zone: Zone, dst: DstPolicy) -> Self {
-        let sorted = |mut dates: Vec<i64>| {
-            dates.sort_unstable();
-            dates.dedup();
-            dates
-        };
-        Self { rules, rdates: sorted(rdates), exdates: sorted(exdates), zone, dst }
-    }
-
     /// Whether an EXDATE excludes this instant.
     pub(super) fn is_excluded(&self, instant: i64) -> bool {
         self.exdates.binary_search(&instant).is_ok()
@@ -348,8 +337,7 @@ impl RuleSet {
     }
 
     /// Returns the first occurrence at or after instant `from`.
-    pub(super) fn next(&self, from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
-        let mut from = from;
+    pub(super) fn next(&self, mut from: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         loop {
             let found = self.next_ignoring_exdates(from, steps)?;
             if !self.is_excluded(found) {

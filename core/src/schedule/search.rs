@@ -89,8 +89,7 @@ impl SearchStepBudget {
     }
 
     /// Subtracts the steps of a search, and one for the search itself.
-    pub(super) fn spend(&self, granted: u32, left: u32) {
-        let taken = granted.saturating_sub(left).saturating_add(1);
-        self.left.set(self.left.get().saturating_sub(taken));
+    pub(super) fn spend(&self, taken: u32) {
+        self.left.set(self.left.get().saturating_sub(taken + 1));
     }
 }

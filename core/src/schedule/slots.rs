@@ -17,25 +17,18 @@ const OFFSET_PERIOD_STEP_COST: u32 = 40;
 /// Slots of a week to examine at most when a rule is compiled.
 const WEEK_SLOTS_CHECKED_MAX: i64 = 20_000;
 
-/// The length of a slot.
+/// The length of a slot, in seconds.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum SlotLength {
-    /// 3600 seconds.
-    Hour,
-    /// 60 seconds.
-    Minute,
-    /// A second.
-    Second,
+    Hour = 3600,
+    Minute = 60,
+    Second = 1,
 }
 
 impl SlotLength {
     /// Returns the length in seconds.
     pub(super) const fn seconds(self) -> i64 {
-        match self {
-            SlotLength::Hour => 3600,
-            SlotLength::Minute => 60,
-            SlotLength::Second => 1,
-        }
+        self as i64
     }
 }
 
@@ -181,11 +174,10 @@ impl AbsoluteRule {
     }
 
     /// Returns the first slot of the rule from `slot` on that starts before local second `to`.
-    fn next_slot(&self, slot: i64, to: i64, phase: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
+    fn next_slot(&self, mut slot: i64, to: i64, phase: i64, steps: &mut RemainingSearchSteps) -> SearchResult {
         let size = self.unit.seconds();
         let per_day = DAY_S / size;
         let last = (to - 1).div_euclid(DAY_S).min(civil::LAST_DAY);
-        let mut slot = slot;
         let mut year = self.days.year_at(slot.div_euclid(per_day));
         loop {
             let day = slot.div_euclid(per_day);

@@ -207,12 +207,9 @@ impl File {
                 }
                 ("END", _) => {
                     let name = line.value.to_ascii_uppercase();
-                    if open.iter().any(|(open, _)| *open == name) {
-                        while let Some((ended, _)) = open.pop() {
+                    if let Some(index) = open.iter().rposition(|(open, _)| *open == name) {
+                        for (ended, _) in open.drain(index..).rev() {
                             file.end_component(&ended, ended == name, options);
-                            if ended == name {
-                                break;
-                            }
                         }
                     }
                 }

@@ -73,7 +73,7 @@ struct OffsetChange {
 pub(super) struct ZoneResolver<'a> {
     pub(super) zones: &'a dyn Zones,
     pub(super) definitions: BTreeMap<String, ZoneDefinition>,
-    pub(super) work: &'a StepBudget,
+    pub(super) work: StepBudget,
     /// End of the calendar.
     pub(super) until: Timestamp,
     /// Answers so far: a file repeats its names for each event.
@@ -106,7 +106,7 @@ impl ZoneResolver<'_> {
         if let Some(zone) = location.and_then(|name| self.find_standard_zone(name)) {
             return Ok(Some(zone));
         }
-        let rules = definition.compile(name, self.work, self.until)?;
+        let rules = definition.compile(name, &self.work, self.until)?;
         Ok(Some(Zone { name: None, rules }))
     }
 

@@ -5,7 +5,7 @@ use crate::error::TranslationError;
 use crate::expression::{SearchBehavior, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, ReversedRange, STAR_ONLY_SYNTAX, StepWithoutEndRule,
-    SyntaxRules, WEEKDAY, WEEKDAY_SUNDAY_0_OR_7, is_wildcard, leading_names, split_fields,
+    SyntaxRules, WEEKDAY, WEEKDAY_NAMES, WEEKDAY_SUNDAY_0_OR_7, is_wildcard, leading_names, split_fields,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy, expand_cron_macro, range_bits};
 
@@ -102,7 +102,6 @@ fn parse_keyword_arguments(text: &str) -> Result<Vec<(&str, &str)>, TranslationE
 
 /// Shortens the full names of weekdays, which Celery accepts too.
 fn abbreviate_weekdays(text: &str) -> String {
-    const WEEKDAY_NAMES: [&str; 7] = ["sunday", "monday", "tuesday", "wednesday", "thursday", "friday", "saturday"];
     let mut short = text.to_ascii_lowercase();
     for name in WEEKDAY_NAMES {
         short = short.replace(name, &name[..3]);

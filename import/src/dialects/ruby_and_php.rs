@@ -191,14 +191,14 @@ fn nth_week_schedule(
     zone: Option<&str>,
     context: &Context<'_>,
 ) -> Result<Schedule, TranslationError> {
-    const WEEKDAY_CODES: [&str; 7] = ["SU", "MO", "TU", "WE", "TH", "FR", "SA"];
     if !fields.days.special.is_empty() {
         let what = "every nth week together with the last days of the month has no counterpart here";
         return Err(TranslationError::Unsupported(what.to_owned()));
     }
     let numbers = |bits: u64| (0..60u8).filter(move |number| bits >> number & 1 == 1);
     let list = |bits: u64| numbers(bits).map(|number| number.to_string()).collect::<Vec<_>>().join(",");
-    let days: Vec<&str> = numbers(fields.weekdays.numbers).map(|day| WEEKDAY_CODES[usize::from(day)]).collect();
+    let days: Vec<_> =
+        numbers(fields.weekdays.numbers).map(|day| WEEKDAY.names[usize::from(day)][..2].to_uppercase()).collect();
     let mut times = format!(
         ";BYHOUR={};BYMINUTE={};BYSECOND={}",
         list(fields.hours.numbers),

@@ -4,6 +4,7 @@ use crate::error::TranslationError;
 use crate::expression::{Context, ScheduleForm, SearchBehavior, Translation};
 use crate::fields::{
     Field, FieldSpec, Fields, HOUR, MINUTE, MONTH, MONTH_DAY, SECOND, STAR_ONLY_SYNTAX, SyntaxRules, WEEKDAY,
+    WEEKDAY_NAMES,
 };
 use sched_core::schedule::{RepeatedTimePolicy, SkippedTimePolicy};
 
@@ -90,7 +91,6 @@ fn simplify_last_weekday(mut fields: Fields) -> Fields {
 }
 
 fn read_weekdays(text: &str) -> Result<Field, TranslationError> {
-    const WEEKDAY_NAMES: [&str; 7] = ["monday", "tuesday", "wednesday", "thursday", "friday", "saturday", "sunday"];
     // The week begins with Monday.
     let number = |text: &str| {
         let lower = text.to_ascii_lowercase();
