@@ -10,12 +10,12 @@ use jiff::tz::{AmbiguousOffset, Offset, TimeZone};
 use sched_core::Timestamp;
 use sched_core::schedule::{from_unix_seconds, to_unix_seconds};
 
-/// Steps of one search. A trigger that never matches would search to the end of the calendar.
+/// Step limit of one search. Without it, a trigger that never matches would search to the end of the calendar.
 const SEARCH_STEPS_MAX: usize = 20_000;
 
-/// Where the search looks at the weekday: between the day and the hour.
+/// Position of the weekday in the order of checks: between the day and the hour.
 const WEEKDAY_POSITION: usize = 3;
-/// The number of things that it looks at: the six parts of a time, and the weekday.
+/// Number of fields that the search checks: the six parts of a time, and the weekday.
 const FIELD_COUNT: usize = 7;
 
 /// What a trigger matches.
@@ -31,7 +31,7 @@ pub(crate) struct Trigger {
 struct LocalTime {
     /// Year, month, day, hour, minute and second.
     parts: [i64; 6],
-    /// Whether it occurs for the second time.
+    /// Whether this is the second pass of a time that the clock repeats.
     again: bool,
 }
 
@@ -73,14 +73,14 @@ impl LocalTime {
         self.to_datetime().map_or(31, |local| local.date().days_in_month().into())
     }
 
-    /// Returns the first time with another value of a part.
+    /// Sets one part, and resets all smaller parts to their minimum.
     fn with_part(mut self, part: usize, value: i64) -> Self {
         self.parts[part] = value;
         self.parts[part + 1..].copy_from_slice(&[1, 1, 1, 0, 0, 0][part + 1..]);
         self
     }
 
-    /// Returns the beginning of the next value of a part, and the part that it belongs to: after December, the year.
+    /// Increments a part, with carry. Also returns which part grew: the year, for example, after December.
     fn increment_part(self, part: usize) -> (Self, usize) {
         let most = [i64::MAX, 12, self.days_in_month(), 23, 59, 59];
         let part = (0..=part).rev().find(|part| self.parts[*part] < most[*part]).unwrap_or(0);

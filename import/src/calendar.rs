@@ -2,7 +2,7 @@
 //!
 //! Real files contain much that the standard does not: Windows zones, dates without a type, events without an end. Whatever can be
 //! understood is read as libical, ical.js and recurring-ical-events read it. An event that cannot be read is left out and named
-//! ([`Events::left_out`]); only a file that is incomplete, not a calendar or too large is refused.
+//! ([`Events::left_out`]); only a file that is incomplete, not a calendar or too large is rejected.
 //!
 //! The cluster stores closed times, not rules, so recurring events are expanded, up to [`Options::until`]. `schedcli check` warns before
 //! they run out.
@@ -38,13 +38,13 @@ pub use event::{Options, SkippedEntry};
 
 /// Largest file, in bytes: some ten thousand events, some of them with pictures.
 pub const FILE_BYTES_MAX: usize = 16 * 1024 * 1024;
-/// Steps for all recurrence rules of a file, a few seconds at most. An ordinary rule takes some thousand.
+/// Step limit for all recurrence rules of a file: a few seconds of work. An ordinary rule takes a few thousand steps.
 pub const RECURRENCE_STEPS_MAX: u64 = 50_000_000;
-/// How far recurring events are usually expanded: two years. Files rarely know more about holidays that move.
+/// How far ahead recurring events are expanded by default: two years. Files rarely list movable holidays beyond that.
 pub const HORIZON_MS: i64 = 2 * 366 * DAY_MS;
 /// How long closed times are usually kept after they are over: a year, for backfills.
 pub const RETENTION_MS: i64 = 366 * DAY_MS;
-/// Steps charged for comparing an event with one that replaces a time of it.
+/// Steps charged for comparing a series with an event that overrides one of its occurrences.
 const STEPS_PER_OVERRIDE_COMPARISON: u64 = 20;
 /// Assumed maximum length of an event that cannot be read: a year.
 const ASSUMED_EVENT_LENGTH_MAX_MS: i64 = 366 * DAY_MS;
@@ -53,7 +53,7 @@ const ASSUMED_EVENT_LENGTH_MAX_MS: i64 = 366 * DAY_MS;
 ///
 /// # Errors
 ///
-/// When the file is not a calendar, incomplete or too large, when none of its events can be read, and when none has the wanted texts. The
+/// When the file is not a calendar, incomplete or too large, when none of its events can be read, and when none has the wanted strings. The
 /// message begins with the line.
 pub fn read(bytes: &[u8], options: &Options<'_>) -> Result<Events, String> {
     if bytes.len() > FILE_BYTES_MAX {
@@ -98,7 +98,7 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     let mut events = reader.events;
     events.assumes_utc = is_unknown && reader.uses_clock;
     events.left_out.sort_by_key(|left_out| left_out.line);
-    // An empty feed is right. One that is not understood would open all closed times.
+    // A file without events is valid. A file with only unreadable events is rejected, because it would reopen all closed times.
     match events.left_out.first() {
         Some(first) if unread > 0 && unread == events.count => {
             let what = format!("{}; the file has no event that can be read", first.reason);
@@ -108,8 +108,8 @@ fn read_events(bytes: &[u8], options: &Options<'_>) -> Result<Events, Problem> {
     }
 }
 
-/// Returns the zone of the calendar's days: the given one, that of the whole file, the only one that the file defines, or UTC. Also returns
-/// whether it is unknown.
+/// Returns the calendar's zone. In order of preference: the caller's zone, X-WR-TIMEZONE, the file's only VTIMEZONE, or UTC. The flag is
+/// true if UTC is only the fallback.
 fn resolve_calendar_zone(
     names: &ZoneResolver<'_>,
     given: Option<&str>,
@@ -133,14 +133,15 @@ fn resolve_calendar_zone(
 enum EventLength {
     /// Whole days.
     Days(i32),
-    /// To this instant, and each later time as long by the local clock: a night from 22:00 to 06:00 always ends at 06:00.
+    /// DTEND: the end of the first occurrence, and the length of later ones in local time. So a night from 22:00 to 06:00 always ends at
+    /// 06:00.
     To(Timestamp, SignedDuration),
     /// DURATION.
     For(Span),
 }
 
 impl EventLength {
-    /// Returns the end of the time that begins at `at`.
+    /// Returns the end of the occurrence that begins at `at`.
     fn end_time(&self, at: Timestamp, series: &Series) -> Timestamp {
         let end = match self {
             EventLength::Days(days) => Some(at.plus_millis(i64::from(*days) * DAY_MS)),
@@ -158,48 +159,48 @@ impl EventLength {
     }
 }
 
-/// A time that a series leaves out.
+/// An occurrence that is excluded from a series.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 enum ExcludedOccurrence {
-    /// A local day of a series that has times.
+    /// All occurrences on this local day. Not used for all-day series.
     Day(Date),
     At(Timestamp),
 }
 
 /// Where an event with `RANGE=THISANDFUTURE` moves the later times of its series.
 struct SeriesMove {
-    /// By the local clock.
+    /// How far the occurrences move, in local time.
     shift: SignedDuration,
     series: Series,
     length: EventLength,
 }
 
-/// Moves, by the time of the series at which they begin. `None` stands for times that do not count, for example cancelled ones.
+/// The moves of a series, keyed by the first occurrence that each affects. `None` drops the occurrences, as for a cancellation.
 type SeriesMoves = BTreeMap<Timestamp, Option<SeriesMove>>;
 
 struct Reader<'a> {
     names: ZoneResolver<'a>,
-    /// Zone of days, and of times that name none.
+    /// Zone of all-day events, and of times without a zone.
     clock: TimeZone,
     /// Whether an event depends on that zone.
     uses_clock: bool,
-    /// Lines of events that replace a time which EXDATE removes.
+    /// Line numbers of overriding events that are ignored, because EXDATE removes the occurrence they override.
     replaced: BTreeSet<usize>,
     events: Events,
 }
 
 impl Reader<'_> {
-    /// Reads all events, and returns the number of those that take no time because they cannot be read.
+    /// Reads all events. Returns how many were skipped because they cannot be read.
     fn read(&mut self, events: &[Event]) -> Result<usize, Problem> {
         let mut unread = 0;
         let mut instances: BTreeMap<&str, Vec<&Event>> = BTreeMap::new();
         for event in events.iter().filter(|event| !event.uid.is_empty() && event.instance.is_some()) {
             instances.entry(&event.uid).or_default().push(event);
         }
-        // The moved rest of a series can count, although its beginning does not.
+        // Even if a series is filtered out, an event that moves its later occurrences may pass the filter.
         let moving = events.iter().filter(|event| event.counts && event.future_range().is_some());
         let moved: BTreeSet<&str> = moving.map(|event| event.uid.as_str()).collect();
-        // Series come first: they determine which of the events that replace a time are obsolete.
+        // Read series before their overrides: the EXDATEs of a series make some overrides obsolete.
         let (single, series): (Vec<&Event>, Vec<&Event>) = events
             .iter()
             .filter(|event| event.counts || event.instance.is_none() && moved.contains(event.uid.as_str()))
@@ -211,7 +212,7 @@ impl Reader<'_> {
             };
             match self.add(event, instances) {
                 Ok(()) => {}
-                // Archives are full of them.
+                // Unreadable events in the past are not reported: old calendars have many, and they close no future time.
                 Err(Failure::Event(_)) if self.is_over(event) => {}
                 Err(Failure::Event(problem)) => {
                     unread += usize::from(event.counts);
@@ -281,7 +282,7 @@ impl Reader<'_> {
 
     /// Reads the RDATEs that have an end or a duration of their own.
     fn parse_periods(&self, event: &Event, series: &Series) -> Result<Vec<Interval>, Failure> {
-        // A period has times, also in a series of whole days.
+        // A period has a time of day, even in an all-day series.
         let timed = Series {
             first: series.first,
             clock: if series.is_day { &self.clock } else { &series.clock }.clone(),
@@ -312,7 +313,7 @@ impl Reader<'_> {
             let Some(line) = event.future_range() else { continue };
             match self.parse_move(event, line, series) {
                 Ok((at, moved)) => drop(moves.insert(at, moved)),
-                // The event is named when it is read by itself. The series keeps its times.
+                // Ignore the move. The unreadable event is reported later, when it is read on its own.
                 Err(Failure::Event(_)) => {}
                 Err(rejected) => return Err(rejected),
             }
@@ -363,9 +364,9 @@ impl Reader<'_> {
         });
     }
 
-    /// Adds a time, unless it is over.
+    /// Adds an occurrence, unless it is already over.
     fn add_event_time(&mut self, from: Timestamp, to: Timestamp, is_day: bool) {
-        // The end of a day depends on its zone, by less than a day.
+        // Days are held as UTC midnights. In the calendar's zone, a day can end up to a day later.
         let over = to.plus_millis(if is_day { DAY_MS } else { 0 });
         if over <= self.events.from || to <= from {
             return;
@@ -405,7 +406,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads a moment that belongs to a series. Times without a zone are by the clock of the series.
+    /// Parses a date or time of a series. A time without a zone is in the zone of the series.
     fn parse_instant(&self, line: &Line, text: &str, series: &Series) -> Result<Timestamp, Failure> {
         let moment = line.parse_date_or_time(text)?;
         let clock = match moment.form {
@@ -520,7 +521,7 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
         (None, None) => (start, 1),
     };
     match days {
-        // Some programs write the last day itself.
+        // DTEND should be the day after the event, but some programs give a one-day event the same start and end.
         0 => Ok(EventLength::Days(1)),
         1.. => Ok(EventLength::Days(days)),
         _ => Err(line.problem_at_line("ends the event before it begins")),
@@ -530,7 +531,7 @@ fn all_day_length(event: &Event, start: &Line, series: &Series) -> Result<EventL
 /// Reads a duration of weeks, days, hours, minutes and seconds.
 fn parse_duration(line: &Line, text: &str) -> Result<Span, Problem> {
     let text = text.trim_start_matches('+');
-    // Other forms, which `Span` also reads, do not belong to this format.
+    // `Span` also parses years, months and negative durations, which are not valid here.
     let span = text
         .parse::<Span>()
         .ok()

@@ -1,4 +1,7 @@
-//! The local clock of a zone, and its changes.
+//! Local time and clock changes of a zone.
+//!
+//! Schedulers disagree about times that the clock skips (a gap) or repeats (a fold), so dialects inspect the next changes to choose a
+//! policy.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -21,7 +24,7 @@ impl OffsetChange {
     }
 }
 
-/// Changes to look at: the next few years.
+/// Number of clock changes to examine: enough for the next few years.
 const CHANGES_MAX: usize = 12;
 
 /// Converts an instant; those outside of jiff's range become the epoch.
@@ -51,7 +54,7 @@ pub(crate) fn next_offset_changes(zone: &TimeZone, after: Timestamp) -> Vec<Offs
 
 /// Returns the next time that the clock is set back, if it ever is.
 pub(crate) fn next_backward_clock_change(zone: &TimeZone, after: Timestamp) -> Option<OffsetChange> {
-    // A fold that is under way counts too.
+    // Start a day earlier, to find a change whose repeated hour is still in progress.
     let from = after.plus_millis(-86_400_000);
     next_offset_changes(zone, from).into_iter().find(|change| change.after < change.before)
 }

@@ -1,7 +1,7 @@
 //! Pairs the occurrences of imported jobs with the starts that cron or systemd has logged.
 //!
 //! The log is read line by line, and only the times of starts are kept. So rotated files may come in any order. A start belongs to the
-//! latest occurrence before it, if it is no later than the job's delays allow. One host and one month are compared; other lines are counted.
+//! latest occurrence before it, if it is no later than the job's delays allow. One host and month are compared; other lines are counted.
 
 use crate::expression::Context;
 use crate::log::{Event, LineParser, logged_command};
@@ -14,20 +14,20 @@ use sched_core::text::shortened_to;
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Starts and boots that are kept, and occurrences that are examined: a month of a hundred jobs that run every minute.
+/// Limit for stored starts and boots, and for examined occurrences: a month of a hundred jobs that run every minute.
 const EVENTS_MAX: usize = 5_000_000;
-/// Different commands or units that are counted although they are not imported.
+/// Maximum number of logged commands or units without an imported job that are tracked.
 const OTHER_JOBS_MAX: usize = 1000;
-/// Characters of each of them.
+/// Length to which the name of such a command or unit is shortened.
 const OTHER_JOB_CHARS_MAX: usize = 200;
 /// Time that a busy machine may take to start a job.
 const START_DELAY_MS_MAX: i64 = 60_000;
 /// Time that a machine may log without starting jobs, while it shuts down or boots.
 const BOOT_MS_MAX: i64 = 120_000;
-/// The longest delay of a start for an occurrence before the log.
+/// How far before the log to search for an occurrence, whose delayed start may be in the log.
 const LOOK_BACK_MS_MAX: i64 = 366 * 86_400_000;
 const DAY_MS: i64 = 86_400_000;
-/// Days that are compared before the last one.
+/// Length of the compared period, in days before its last day.
 const MONTH_DAYS: i64 = 31;
 
 /// The result of a comparison. Instants are RFC 3339.
@@ -35,9 +35,9 @@ const MONTH_DAYS: i64 = 31;
 pub struct Comparison {
     /// The host whose lines are compared.
     pub host: String,
-    /// Time of the oldest of them.
+    /// Time of the oldest compared line.
     pub from: String,
-    /// Time of the newest of them.
+    /// Time of the newest compared line.
     pub until: String,
     /// Reboots during which occurrences were missed.
     pub reboots: usize,
@@ -60,15 +60,15 @@ pub struct JobComparison {
     pub name: String,
     /// Occurrences with a logged start.
     pub same: usize,
-    /// Occurrences without one.
+    /// Occurrences without a logged start.
     pub missed: usize,
-    /// Those of them at which the machine was down.
+    /// Missed occurrences at which the machine was down.
     pub missed_during_reboots: usize,
     /// The first missed occurrence.
     pub first_missed_at: Option<String>,
     /// Logged starts without an occurrence.
     pub extra: usize,
-    /// The first of them.
+    /// The first logged start without an occurrence.
     pub first_extra_at: Option<String>,
 }
 
@@ -95,13 +95,13 @@ pub struct LogComparer<'a> {
     wanted_host: &'a str,
     context: &'a Context<'a>,
     parser: LineParser,
-    /// By the key of their jobs.
+    /// Logged starts of the imported jobs, keyed by [`log_key`].
     starts: BTreeMap<String, Starts>,
     /// Keys of services by their descriptions; empty for the jobs of cron.
     aliases: BTreeMap<String, String>,
     /// Commands and units that belong to no job, with their starts.
     others: BTreeMap<String, Vec<Timestamp>>,
-    /// By their number since 1970.
+    /// Days that have log lines, keyed by days since 1970.
     days: BTreeMap<i64, Day>,
     previous: Option<Timestamp>,
     /// The longest recent gap between lines. The line that shows a boot is not always the first one after it.
@@ -111,7 +111,7 @@ pub struct LogComparer<'a> {
     events: usize,
     lines_not_understood: usize,
     lines_of_other_hosts: usize,
-    /// One of these hosts.
+    /// A host whose lines were ignored, as an example for the error message.
     other_host: String,
 }
 
@@ -123,7 +123,8 @@ fn log_key(job: &Job) -> Option<String> {
     })
 }
 
-/// Returns the latest month of a log. One with at most half the lines of the fullest month does not count: its dates may be wrong.
+/// Returns the latest month of a log. Months with at most half the lines of the fullest month are skipped, because their dates may be
+/// wrong.
 fn select_month(days: &BTreeMap<i64, Day>) -> Option<Day> {
     let months = days.keys().filter_map(|last| {
         let month = days.range(last - MONTH_DAYS..=*last).map(|(_, day)| *day);
@@ -311,7 +312,7 @@ impl<'a> LogComparer<'a> {
             result.first_extra_at = extra.first().map(Timestamp::to_string);
             jobs.push(result);
         }
-        // Most services have no timer.
+        // Report a service only if the log also shows its timer: most services are not scheduled jobs.
         let is_job = |key: &str| match key.strip_suffix(".service").filter(|_| !key.starts_with('(')) {
             Some(stem) => self.others.contains_key(&format!("{stem}.timer")),
             None => key.starts_with('('),

@@ -1,6 +1,7 @@
-//! Crontabs: of the system, with a user in each line, and of users.
+//! Imports system crontabs, which name a user in each line, and the crontabs of single users.
 //!
-//! The place of a file, or the operator, says as whom its jobs run. Its content never does, because its author could then choose root.
+//! The path of a file, or the operator, decides which kind it is. The content never does, because a user could then write a crontab that
+//! runs as root.
 
 mod anacron;
 mod command;
@@ -17,9 +18,9 @@ use std::rc::Rc;
 
 /// The longest command that Debian's cron accepts, in bytes.
 const DEBIAN_COMMAND_BYTES_MAX: usize = 998;
-/// Lines that can share a task. The work grows with the square of their number.
+/// Maximum number of lines that share a task. The work grows with the square of this number.
 const SHARED_LINES_MAX: usize = 32;
-/// Jobs in the crontab of a user, and bytes of their variables together. Each job has a copy of all variables above it.
+/// Limits of a user's crontab: the number of jobs, and the total size of their variables. Each job copies all variables above it.
 const USER_JOBS_MAX: usize = 1000;
 const USER_VARIABLES_BYTES_MAX: usize = 512 * 1024;
 /// Folders whose files are programs, which a line of `/etc/crontab` runs.
@@ -37,7 +38,7 @@ pub enum CrontabPlace<'a> {
 }
 
 impl<'a> CrontabPlace<'a> {
-    /// Returns the place of a path, which can be that of a copy.
+    /// Classifies a path by its last components, so that it also works for a copy of a machine's files.
     pub fn of(path: &'a str) -> Self {
         let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
         match parts[..] {
@@ -107,7 +108,7 @@ fn has_too_many_jobs(text: &str) -> bool {
     jobs > USER_JOBS_MAX || copied_bytes > USER_VARIABLES_BYTES_MAX
 }
 
-/// The line of a job, with what the lines above say.
+/// A job's line, with the variables and the comment above it.
 struct Line<'a> {
     number: usize,
     schedule: String,
@@ -124,7 +125,8 @@ fn read_lines(text: &str, dialect: Dialect) -> Vec<Line<'_>> {
     let (mut lines, mut variables, mut comment) = (Vec::new(), Rc::new(Variables::new()), Vec::new());
     for (index, line) in text.lines().map(str::trim_start).enumerate() {
         if let Some(text) = line.strip_prefix('#') {
-            // Viewers see descriptions, but not the values of variables or the input of a job.
+            // Comments become descriptions, which viewers can read. Leave out commented-out variables and job input, which viewers may not
+            // see.
             let text = text.trim();
             let is_job = text.starts_with(|c: char| c == '@' || c.is_ascii_digit())
                 || line.starts_with(crate::origin::MARKER_START);
@@ -169,7 +171,7 @@ struct Crontab<'a> {
     lines: Vec<Line<'a>>,
     /// Whose crontab it is. `None` means that a user stands before each command.
     owner: Option<&'a str>,
-    /// Differences of all its jobs.
+    /// Differences in behaviour that apply to every job of the file.
     differences: Vec<String>,
 }
 
@@ -220,7 +222,7 @@ impl<'a> Crontab<'a> {
     }
 
     fn into_jobs(self) -> Vec<Job> {
-        // A line has no name, so what it does is its identity. Its schedule may change.
+        // A line has no name, so its user and command identify it. Its task then survives a change of the schedule.
         let mut by_identity = BTreeMap::<String, Vec<&Line<'_>>>::new();
         for line in &self.lines {
             let (user, command) = self.split_user(line);
@@ -248,10 +250,10 @@ impl<'a> Crontab<'a> {
         self.owner.map_or_else(|| split_words(line.rest, 1), |owner| (owner, line.rest))
     }
 
-    /// Converts the lines with the same user and command. They share one task with all their schedules, so that a new one renames none.
+    /// Converts the lines with the same user and command. They share one task, so adding a line renames no task.
     fn convert_lines(&self, identity: &str, lines: &[&Line<'a>]) -> Vec<(usize, Job)> {
         let (command, _) = split_command_and_stdin(self.split_user(lines[0]).1, self.dialect);
-        // A user chooses the rest of the name, and can compute any hash. No name of a user has a tilde.
+        // The prefix `USER~` keeps users from forging each other's task names: no user name contains a tilde.
         let source = match (self.owner, self.file.name()) {
             (Some(owner), file) if ["-", "", owner].contains(&file) => format!("{owner}~"),
             (Some(owner), file) => format!("{owner}~{file}-"),
@@ -267,7 +269,7 @@ impl<'a> Crontab<'a> {
                 jobs.push((line.number, alone));
                 continue;
             }
-            // Blanks within quotes are not part of the identity.
+            // The identity ignores whitespace, which matters within quotes, so compare the exact commands too.
             let variant = (&line.variables, self.split_user(line).1.trim_end());
             // A line that is repeated starts its command once more.
             let repeat = repeats.entry((variant, &line.schedule)).or_insert(0);
@@ -341,7 +343,7 @@ impl<'a> Crontab<'a> {
         if draft.schedule == "@reboot" {
             return draft.into_skipped_job("starts when the machine does; keep it where it is");
         }
-        // Runs that the machine sleeps through are lost. Only BusyBox looks whether the last one has ended.
+        // Cron does not make up for missed runs. Only BusyBox skips a run while the previous one is active.
         let is_busybox = self.dialect == Dialect::Busybox;
         draft.set_policy("overlap", if is_busybox { "skip" } else { "allow" });
         draft.set_policy("missed", "skip");

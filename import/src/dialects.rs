@@ -1,4 +1,7 @@
-//! The expressions of each system, read by its own rules.
+//! Parses the schedule expressions of other systems, each by its own rules.
+//!
+//! The same five fields mean different times in different systems, so each dialect has its own parser, which copies the quirks of the
+//! original. The result is a native schedule. Commands and policies are left to the importers.
 
 mod javascript;
 mod jvm;
@@ -51,7 +54,7 @@ pub enum Dialect {
 }
 
 impl Dialect {
-    /// All of them, with the words of the command line.
+    /// All dialects, with their names on the command line.
     pub const ALL: [(Dialect, &str); 17] = [
         (Dialect::Debian, "debian"),
         (Dialect::Cronie, "cronie"),
@@ -111,7 +114,7 @@ impl std::str::FromStr for Dialect {
 ///
 /// # Errors
 ///
-/// When that system refuses it or never runs it, or when it has no counterpart here.
+/// When that system rejects it or never runs it, or when it has no counterpart here.
 pub fn translate_expression(
     dialect: Dialect,
     text: &str,

@@ -1,4 +1,6 @@
-//! Jobs of Dkron, as its API prints them: `GET /v1/jobs`.
+//! Imports the jobs of Dkron, from the JSON of `GET /v1/jobs`.
+//!
+//! Only the executors `shell` and `http` have counterparts. Jobs with other executors are skipped, and unknown settings are reported.
 
 use crate::dialects::{Dialect, translate_expression};
 use crate::error::TranslationError;
@@ -12,7 +14,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// Fields in which Dkron keeps the state of a job. Its children name it as their parent.
+/// Fields that hold the state of a job, and are not imported. `dependent_jobs` only mirrors `parent_job` of other jobs.
 const STATE_FIELDS: [&str; 8] =
     ["id", "success_count", "error_count", "last_success", "last_error", "dependent_jobs", "status", "next"];
 /// Go's time for "not set".
@@ -122,7 +124,8 @@ fn convert_job(file: &File, record: &DkronJob, context: &Context<'_>) -> Job {
     }
 }
 
-/// Carries over where a job runs. `web:2` means two of the nodes with this tag, and the smallest number counts. Without one, all run it.
+/// Converts the tags that select nodes. `web:2` means two nodes with this tag, and the smallest count wins. Without a count, the job runs
+/// on all matching nodes.
 fn convert_tags(record: &DkronJob, draft: &mut JobDraft) {
     let mut counts = Vec::new();
     for (tag, text) in record.tags.iter().flatten() {
@@ -174,7 +177,7 @@ fn split_command(command: &str) -> Result<Vec<String>, String> {
     Ok(words)
 }
 
-/// The settings of an executor. Those that nobody takes are reported.
+/// The settings of an executor. Reading a setting removes it, and the remaining ones are reported as left out.
 struct ExecutorConfig(BTreeMap<String, String>);
 
 impl ExecutorConfig {

@@ -1,4 +1,7 @@
-//! One schedule of another system: its translation, and its runs in both systems.
+//! A translated schedule, and its runs in both systems.
+//!
+//! Around clock changes, some systems find different runs depending on when their search starts. No native schedule can express that, so
+//! this module imitates those searches and reports the runs that differ.
 
 use crate::apscheduler::Trigger;
 use crate::clock::{self, is_repeated_local_time, to_local_time};
@@ -24,30 +27,30 @@ pub struct Context<'a> {
 /// A schedule as its dialect has read it.
 pub(crate) struct Translation {
     pub(crate) form: ScheduleForm,
-    /// The zone that it names itself.
+    /// The zone that the expression names, if any.
     pub(crate) zone: Option<String>,
     pub(crate) search: SearchBehavior,
-    /// The candidates of a search in the other system, by the local clock; empty if that is `form`.
+    /// Expressions whose local times the other system's search chooses from. If empty, `form` is used.
     pub(crate) pool: Vec<NativeCron>,
 }
 
 pub(crate) enum ScheduleForm {
-    /// By local time.
+    /// Cron expressions, with their policies for clock changes.
     Cron(Vec<NativeCron>, (SkippedTimePolicy, RepeatedTimePolicy)),
     /// Anything else.
     Other(Schedule),
 }
 
-/// How the other system finds its next run, where that depends on when it is asked.
+/// How the other system's next run depends on the time at which its search starts.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) enum SearchBehavior {
-    /// It does not.
+    /// The runs do not depend on the start of the search.
     Fixed,
-    /// In repeated time, it finds runs of the second pass only if it is asked in that pass.
+    /// When the clock repeats an hour, runs in the second pass are found only by a search that starts in that pass.
     SamePass,
-    /// It finds no run at a local time that is before the time of the question.
+    /// The search finds only runs whose local time is later than that of its start.
     LaterOnTheClock,
-    /// It finds no run at the local time of the question. `weeks` also leaves out weeks.
+    /// The search skips a run with the same local time as its start. `weeks` also skips whole weeks.
     OtherTimeOnTheClock { weeks: Option<WeekFilter> },
     /// A run that the clock skips starts this many seconds after the change.
     SecondsAfterGap(i64),
@@ -64,7 +67,7 @@ pub(crate) struct WeekFilter {
     pub(crate) days: u64,
 }
 
-/// A Tuesday: the week in which fugit counts 1 begins with it.
+/// The first day of fugit's week 1, a Tuesday.
 pub(crate) const FUGIT_FIRST_WEEK: jiff::civil::Date = jiff::civil::date(2019, 1, 1);
 
 impl WeekFilter {
@@ -81,14 +84,14 @@ impl WeekFilter {
     }
 }
 
-/// Runs that may be left out one after the other before a search gives up: those of an hour, one a second.
+/// Consecutive candidates that a search may skip before it gives up: two hours of one run per second.
 const SKIPPED_RUNS_MAX: usize = 2 * 3600;
 
-/// Runs there.
+/// A schedule as the other system evaluates it.
 struct SourceSchedule {
     search: SearchBehavior,
     zone: TimeZone,
-    /// All candidates for the answers.
+    /// All times that the search can return.
     runs: Recurrence,
 }
 
@@ -131,7 +134,7 @@ impl SourceSchedule {
 
 /// A schedule of another system.
 pub struct Expression {
-    /// The same schedule here.
+    /// The equivalent native schedule.
     pub schedule: Schedule,
     /// The schedule in words.
     pub words: String,
@@ -140,7 +143,7 @@ pub struct Expression {
 }
 
 impl Expression {
-    /// Compiles schedules that are read as one: a run of any of them counts.
+    /// Compiles several schedules into one, which runs whenever any of them does.
     pub(crate) fn new(parts: Vec<Translation>, context: &Context<'_>) -> Result<Self, TranslationError> {
         let name = |part: &Translation| part.zone.clone().unwrap_or_else(|| context.zone.to_owned());
         let zone = parts.first().map_or_else(|| context.zone.to_owned(), name);
@@ -185,12 +188,12 @@ impl Expression {
         Ok(Self { there: there.collect::<Result<_, _>>()?, schedule, words, here })
     }
 
-    /// Returns the first runs after an instant here.
+    /// Returns the first runs of the imported task after an instant.
     pub fn next_runs_after_import(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
         collect_runs(after, most, |after| self.here.next_after(after).at())
     }
 
-    /// Returns the first runs after an instant there.
+    /// Returns the first runs in the other system after an instant.
     pub fn next_runs_in_source(&self, after: Timestamp, most: usize) -> Vec<Timestamp> {
         collect_runs(after, most, |after| self.there.iter().filter_map(|there| there.next_after(after)).min())
     }

@@ -1,4 +1,7 @@
-//! The fields of a cron expression: read as another system reads them, written as this one does.
+//! Parses the fields of another system's cron expression, and writes them in native syntax.
+//!
+//! A field becomes a set of numbers, so that dialects need only say how they read an item. The original spelling is kept wherever it means
+//! the same in native syntax.
 
 use crate::error::TranslationError;
 use sched_core::schedule::{
@@ -27,7 +30,7 @@ pub(crate) const WEEKDAY: FieldSpec =
     FieldSpec { name: "weekday", least: 0, most: 6, end: 6, names: &["sun", "mon", "tue", "wed", "thu", "fri", "sat"] };
 /// Sunday is 0 and 7. Wildcards end with Saturday.
 pub(crate) const WEEKDAY_SUNDAY_0_OR_7: FieldSpec = FieldSpec { most: 7, ..WEEKDAY };
-/// The same, but wildcards and steps without an end include 7.
+/// Sunday is 0 and 7. Wildcards and steps without an end include 7.
 pub(crate) const WEEKDAY_WILDCARD_INCLUDES_7: FieldSpec = FieldSpec { end: 7, ..WEEKDAY_SUNDAY_0_OR_7 };
 
 /// Full names of the weekdays, from Monday.
@@ -65,7 +68,7 @@ pub(crate) enum ReversedRange {
     Round,
 }
 
-/// The forms of this system.
+/// The rules of our own cron syntax.
 pub(crate) const NATIVE_SYNTAX: SyntaxRules =
     SyntaxRules { open: "*?", start: StepWithoutEndRule::ToEnd, reversed: ReversedRange::Rejected };
 /// Like [`NATIVE_SYNTAX`], but `?` is not a wildcard.
@@ -80,7 +83,7 @@ impl FieldSpec {
     pub(crate) fn parse_number(&self, text: &str) -> Result<u8, TranslationError> {
         let lower = text.to_ascii_lowercase();
         if let Some(at) = self.names.iter().position(|name| *name == lower) {
-            // At most twelve names.
+            // A field has at most twelve names, so the cast is lossless.
             return Ok(self.least + at as u8);
         }
         let digits = !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
@@ -171,7 +174,7 @@ impl FieldSpec {
         if numbers == self.wildcard_bits() {
             return "*".to_owned();
         }
-        // Numbers have at most two digits here.
+        // Native syntax accepts numbers of at most two digits.
         let is_short = text.split(|c: char| !c.is_ascii_digit()).all(|number| number.len() <= 2);
         if is_short && here.parse_field(text, NATIVE_SYNTAX).is_ok_and(|same| same.numbers == numbers) {
             return text.to_owned();
@@ -239,7 +242,7 @@ pub(crate) struct Fields {
     pub(crate) days: Field,
     pub(crate) months: Field,
     pub(crate) weekdays: Field,
-    /// In the syntax of this system; `None` for every year.
+    /// The year field in native syntax; `None` for every year.
     pub(crate) years: Option<String>,
     /// Whether a day must match both day fields; otherwise one is enough.
     pub(crate) both: bool,
@@ -249,7 +252,7 @@ pub(crate) struct Fields {
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub(crate) struct NativeCron {
     text: String,
-    /// Whether it has fixed hours: without an exact policy, only such expressions follow the wall clock.
+    /// Whether the hours are fixed. The policies `shift` and `skip` apply only to such expressions.
     fixed_hours: bool,
 }
 

@@ -1,4 +1,7 @@
-//! Kubernetes CronJobs, as manifests or as `kubectl get -o yaml` prints them.
+//! Imports Kubernetes CronJobs, from manifests or the output of `kubectl get -o yaml`.
+//!
+//! A task either creates the same Job in Kubernetes, or runs its container on a worker. Manifests are read as plain JSON values, so that
+//! every unknown field can be reported. Other kinds of objects are ignored.
 
 mod container;
 
@@ -26,11 +29,11 @@ const KNOWN_METADATA: [&str; 10] = [
     "managedFields",
     "selfLink",
 ];
-/// The same for its annotations.
+/// Annotations of a CronJob that are not reported as left out.
 const KNOWN_ANNOTATIONS: [&str; 2] = ["description", "kubectl.kubernetes.io/last-applied-configuration"];
 /// `backoffLimit` of Jobs that state none.
 const BACKOFF_LIMIT_DEFAULT: u64 = 6;
-/// Pauses between the tries of a Job. The factor is that of tasks.
+/// The first and the longest delay between the tries of a Job. The delay grows by the default factor of tasks.
 const RETRY_DELAY: (&str, &str) = ("10s", "6m");
 
 /// The kind of action that a CronJob becomes.
@@ -79,7 +82,7 @@ pub fn import_kubernetes(files: &[File], carrier: CronJobAction, context: &Conte
         };
         for object in serde_saphyr::read_with_options::<_, Value>(&mut file.text.as_bytes(), options) {
             let object = object.map_err(|error| format!("{}: {error}", file.path))?;
-            // The API leaves out the kind of the items of such a list.
+            // The items of a `CronJobList` have no `kind`.
             let items = object["items"].as_array().into_iter().flatten();
             let items = items.filter(|item| item["kind"] == "CronJob" || object["kind"] == "CronJobList");
             for object in items.chain((object["kind"] == "CronJob").then_some(&object)) {
@@ -163,7 +166,7 @@ fn convert_cron_job(file: &File, object: &Value, carrier: CronJobAction, context
     }
 }
 
-/// Reports what is not understood around the specification of the Job.
+/// Reports unknown fields of a CronJob outside `jobTemplate.spec`.
 fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
     let (metadata, template) = (&object["metadata"], &spec.job_template);
     let levels: [(&str, &Value, &[&str]); 7] = [
@@ -181,8 +184,8 @@ fn report_other_fields(object: &Value, spec: &Spec, draft: &mut JobDraft) {
     }
 }
 
-/// Returns the instant from which an interval counts. That is the last run there; the first instant of the same series since 1970 stays the
-/// same from one import to the next.
+/// Returns the anchor of an `@every` schedule. Kubernetes counts from the last run. That time is taken modulo the interval, so that every
+/// import gives the same anchor.
 fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Timestamp {
     let every_ms = schedule.split_once("@every ").and_then(|(_, every)| parse_duration(every).ok());
     let Some(every_ms @ 1..) = every_ms.and_then(|ms| i64::try_from(ms / 1000 * 1000).ok()) else {
@@ -196,7 +199,7 @@ fn interval_anchor(schedule: &str, object: &Value, draft: &mut JobDraft) -> Time
     Timestamp::from_millis(known.map_or(0, |at| at.as_millis().rem_euclid(every_ms)))
 }
 
-/// Returns the schedule that a CronJob really has. The name of a Job has whole minutes, so there is at most one in each.
+/// Returns the schedule that a CronJob really follows. Jobs are named after their minute, so at most one starts per minute.
 fn effective_schedule<'a>(given: &'a str, draft: &mut JobDraft) -> &'a str {
     let every_ms = given.strip_prefix("@every ").and_then(|every| parse_duration(every).ok());
     if every_ms.is_none_or(|every_ms| every_ms >= 60_000) {

@@ -1,9 +1,11 @@
 //! Reads the schedules and jobs of other schedulers, and translates them into tasks.
 //!
-//! The input is text, the output a plan: for each job the schedule in words, the next starts there and here, what differs, and the task. An
-//! expression is read by the rules of its own system (`dialects/`) and written as an expression of this one (`fields.rs`). The scheduler
-//! itself never evaluates another dialect. Some systems find their next run in a way that depends on when they are asked; these answers are
-//! computed here too (`expression.rs`), so that a plan can name the runs that differ.
+//! The input is text, and the output is a plan: for each job, the schedule in words, the next starts in both systems, the differences, and
+//! the task. Throughout this crate, "there" means the other system and "here" means this scheduler.
+//!
+//! An expression is parsed by the rules of its own system (`dialects/`) and written in native syntax (`fields.rs`), so the scheduler itself
+//! never evaluates another dialect. Quirks that no native schedule can express are imitated in `expression.rs`, so that a plan can name the
+//! runs that differ.
 //!
 //! Each importer lists what it understands, and reports every other key, line and prefix. A task's name and definition depend only on its
 //! own job: not on its position, on other jobs, or on the time of the import.

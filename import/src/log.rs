@@ -1,4 +1,6 @@
-//! Lines of syslog and of `journalctl`: their times, and the starts and boots that they report.
+//! Parses lines of syslog and `journalctl` into times, job starts and boots.
+//!
+//! Classic syslog lines have neither a year nor an offset, so the parser infers both from the current time and the previous line.
 
 use crate::clock::from_jiff;
 use jiff::tz::TimeZone;
@@ -8,7 +10,7 @@ use serde_json::Value;
 const MONTHS: [&str; 12] = ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
 /// A line without a year may be this far in the future, because of a wrong zone or clock.
 const FUTURE_MS_MAX: i64 = 86_400_000;
-/// A line may be this much older than the one before it, although the clock was not set back.
+/// Lines may be out of order by this much. A larger step backwards means that the clock was set back.
 const DISORDER_MS_MAX: i64 = 5000;
 /// The year 2000. Earlier lines come from a machine that has booted without a clock.
 const EARLIEST: Timestamp = Timestamp::from_millis(946_684_800_000);

@@ -1,4 +1,7 @@
-//! The originals of jobs on a machine, and the marks that a take-over leaves in their files.
+//! Where an imported job comes from, and how a take-over disables the original.
+//!
+//! A crontab line is commented out with a marker that names its task, so that it can be restored after other edits. The caller reads and
+//! writes the files.
 
 use serde::{Deserialize, Serialize};
 
@@ -42,7 +45,7 @@ pub fn take_over_marker(task: &str) -> String {
     format!("{MARKER_START}{task}: ")
 }
 
-/// The beginning of each such marker.
+/// The beginning of every take-over marker.
 pub(crate) const MARKER_START: &str = "# taken over by sched as ";
 
 /// Returns the lines of a crontab, with their ends. They are bytes, because a comment may have any encoding.

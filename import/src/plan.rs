@@ -1,4 +1,7 @@
-//! The jobs of an import: their tasks, and the differences.
+//! The result of an import: for each job, its task and how the task behaves differently.
+//!
+//! Every importer fills in a [`JobDraft`], so validation and the preview of runs exist once. A job that cannot be imported stays in the
+//! plan with the reason. Nothing here talks to a cluster.
 
 use crate::error::TranslationError;
 use crate::expression::{Context, Expression, collect_runs};
@@ -19,15 +22,15 @@ pub const IMPORT_LABEL: &str = "imported";
 const PREVIEW_RUNS: usize = 3;
 /// The longest grace of a task, for jobs that make up for a missed run however old it is.
 const MISSED_RUN_GRACE_MAX: &str = "3650d";
-/// Less than the minute that exit code 75 asks for, so that this code is a failure and the command does not start again.
+/// Exit code 75 asks for a snooze of one minute. This lower limit turns it into a failure, so the command does not start again.
 const SINGLE_START_SNOOZE_MAX: &str = "59s";
-/// Other places of a job that its plan names.
+/// Maximum number of other jobs with the same name that a message lists.
 const NAMED_SOURCES_MAX: usize = 5;
 
 /// A file of the other system.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct File {
-    /// Its path there, or `-`.
+    /// The path of the file, or `-` for standard input.
     pub path: String,
     /// Its content. U+FFFD stands for bytes that are not UTF-8.
     pub text: String,
@@ -35,7 +38,7 @@ pub struct File {
     pub owner: Option<String>,
     /// Whether the operator states that it is a crontab or unit of the system, whose jobs name their users.
     pub is_of_system: bool,
-    /// Why none of its jobs is imported, for example because the cron there refuses its owner.
+    /// Why none of its jobs is imported, for example because the cron there rejects its owner.
     pub refusal: Option<String>,
     /// Whether a byte order mark was removed from its content.
     pub has_bom: bool,
@@ -70,17 +73,17 @@ pub struct Job {
     pub name: String,
     /// The namespace of the task.
     pub namespace: String,
-    /// Whether the other system refuses it. Its name is then a guess.
+    /// Whether the other system rejects it. Its name is then a guess.
     pub is_invalid: bool,
-    /// Its schedule, as it is written there.
+    /// The schedule as it is written in the other system.
     pub schedule: String,
     /// Its schedule in words.
     pub words: String,
     /// User and command in words; empty for other actions.
     pub action_words: String,
-    /// The next runs there; none if they cannot be known.
+    /// The next runs in the other system; empty if they cannot be known.
     pub there: Vec<Timestamp>,
-    /// The next runs here.
+    /// The next runs of the imported task.
     pub here: Vec<Timestamp>,
     /// Differences in behaviour here.
     pub differences: Vec<String>,
@@ -100,7 +103,7 @@ pub(crate) struct JobDraft {
     pub(crate) description: String,
     pub(crate) owner: String,
     pub(crate) schedule: String,
-    /// Whether the runs there depend on something that the files do not say.
+    /// Whether the run times in the other system depend on something that the files do not say.
     pub(crate) has_unknown_times: bool,
     pub(crate) jitter_ms: u64,
     pub(crate) policy: PolicySpec,
@@ -110,14 +113,14 @@ pub(crate) struct JobDraft {
 }
 
 impl JobDraft {
-    /// States a policy, in the text of a task document. Values that have no counterpart are left out.
+    /// Sets a policy, in the syntax of a task document. An invalid value is reported as left out.
     pub(crate) fn set_policy(&mut self, name: &str, text: &str) {
         if self.policy.set(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
         }
     }
 
-    /// The same for one more item of a policy that is a list.
+    /// Adds an item to a policy that is a list. An invalid item is reported as left out.
     pub(crate) fn add_policy_item(&mut self, name: &str, text: &str) {
         if self.policy.add(name, text).is_err() {
             self.left_out.push(format!("{name}: {text}"));
@@ -141,7 +144,7 @@ impl JobDraft {
         self.set_policy("grace", MISSED_RUN_GRACE_MAX);
     }
 
-    /// Reports an interval that counts from an event there. Here it counts from 1970, so that every import gives the same task.
+    /// Reports that the other system counts an interval from `event`. The task counts from 1970, so that every import gives the same task.
     pub(crate) fn report_moved_interval(&mut self, event: &str) {
         self.has_unknown_times = true;
         self.differences.push(format!(
@@ -170,7 +173,7 @@ impl JobDraft {
         self.namespace.as_deref().unwrap_or("default").to_owned()
     }
 
-    /// Returns a job that the other system refuses.
+    /// Returns a job that the other system rejects.
     pub(crate) fn into_invalid_job(self, why: impl Into<String>) -> Job {
         Job { is_invalid: true, ..self.into_skipped_job(why) }
     }
@@ -278,14 +281,14 @@ impl JobDraft {
     }
 }
 
-/// Returns a short hash of a text, for the end of a name.
+/// Returns a short hash of a string, for the end of a name.
 pub(crate) fn short_hash(text: &str) -> String {
     let hash = sched_core::hash::stable_hash(text.as_bytes());
     format!("{:06x}", (hash ^ (hash >> 24) ^ (hash >> 48)) & 0xff_ffff)
 }
 
 impl Job {
-    /// Takes the task away, for this reason.
+    /// Removes the job's task, and records why.
     pub fn skip(&mut self, why: String) {
         self.task = None;
         self.there.clear();
@@ -295,8 +298,8 @@ impl Job {
     }
 }
 
-/// Checks the jobs that have the same name. Equal ones share a task, and different ones get none: a name that depended on their order or
-/// their paths would let a job take over the task of another one, with its pause and history.
+/// Resolves jobs with the same name: equal jobs share a task, and different jobs are all skipped. Numbering them by order or path could
+/// give one job the task of another, with its pause and history.
 pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job> {
     let mut namesakes = BTreeMap::<_, Vec<usize>>::new();
     for (index, job) in jobs.iter().enumerate().filter(|(_, job)| job.task.is_some()) {
@@ -322,7 +325,7 @@ pub(crate) fn check_names(mut jobs: Vec<Job>, context: &Context<'_>) -> Vec<Job>
     }
     for job in &mut jobs {
         let Some(task) = &job.task else { continue };
-        // A number that is random there is a hash of the name here.
+        // cronie's random `~` became `H`, a hash of the task's name, so compute the preview again with that name.
         if matches!(&task.schedule, Schedule::Cron { expr, .. } if expr.contains('H'))
             && let Ok(recurrence) = Recurrence::compile(&task.schedule, &job.name, context.zones)
             && let Ok(words) = explain(&task.schedule, &job.name, context.zones)

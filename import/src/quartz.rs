@@ -1,4 +1,7 @@
-//! Jobs and triggers of Quartz, in the files that its `XMLSchedulingDataProcessorPlugin` reads.
+//! Imports Quartz jobs and triggers, from the files that its `XMLSchedulingDataProcessorPlugin` reads.
+//!
+//! A job is a Java class, which the scheduler cannot start. Its task goes to a queue with the name of the class, which the user's own
+//! worker must serve.
 
 use crate::clock::from_jiff;
 use crate::dialects::Dialect;
@@ -14,7 +17,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Elements of a job that are carried over. A task without a schedule stays, so it is always durable.
 const JOB_ELEMENTS: [&str; 6] = ["name", "group", "description", "job-class", "job-data-map", "durability"];
-/// The same for every trigger.
+/// Elements that are carried over for every kind of trigger.
 const TRIGGER_ELEMENTS: [&str; 8] =
     ["name", "group", "description", "job-name", "job-group", "start-time", "end-time", "misfire-instruction"];
 /// The kinds of trigger, with their own elements.

@@ -1,10 +1,13 @@
-//! Commands of a shell: their names, their quoting, and what hides their failure.
+//! Inspects shell commands, to name their tasks and to warn of misleading exit codes.
+//!
+//! Cron ignores exit codes, while a run fails or succeeds by them. The parser is approximate, because it never changes the command that
+//! runs.
 
 use std::collections::BTreeSet;
 
 /// Words of a command in the name of its task: enough for `php artisan queue:restart`.
 const NAME_WORDS_MAX: usize = 3;
-/// Characters of each of these words.
+/// Maximum length of each word in the name of a task.
 const NAME_WORD_CHARS_MAX: usize = 24;
 
 /// Programs that answer a question by their exit code, and print nothing for a no.
@@ -27,7 +30,7 @@ const WRAPPERS: [(&[&str], &str); 4] = [
     (&["chronic"], "hides the output of successful runs, which a task would keep; it passes on the exit code"),
 ];
 
-/// Writes a text so that a shell leaves it as it is.
+/// Writes a string so that a shell leaves it as it is.
 pub(crate) fn quote(text: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./=:@%+,".contains(c);
     match !text.is_empty() && text.chars().all(is_plain) {
@@ -45,11 +48,11 @@ fn base_name(path: &str) -> &str {
     path.rsplit('/').next().unwrap_or_default()
 }
 
-/// Returns a difference for each wrapper that these texts name, wherever it stands.
+/// Returns a difference for each wrapper that these strings name, wherever it stands.
 pub(crate) fn wrapper_differences<'a>(texts: impl Iterator<Item = &'a String>) -> BTreeSet<String> {
     let words = texts.flat_map(|text| text.split(|c: char| !c.is_alphanumeric() && !"/._-".contains(c)));
     let differences = words.filter_map(|word| {
-        // The dash is that of `${WRAPPER:-cronic}`.
+        // Strip the dash that remains of `${WRAPPER:-cronic}`.
         let program = base_name(word.strip_prefix('-').unwrap_or(word));
         let (_, what) = WRAPPERS.iter().find(|(names, _)| names.contains(&program))?;
         Some(format!("{program} {what}"))
@@ -94,7 +97,7 @@ impl Step {
         gives_up && !has('E', "conflict-exit-code")
     }
 
-    /// Returns the program with which it leaves its job in the background.
+    /// Returns the program, such as `setsid`, with which the step moves its job to the background.
     fn detaching_program(&self) -> Option<&'static str> {
         let programs = [("setsid", 'f'), ("screen", 'd'), ("tmux", 'd')];
         let found = programs.into_iter().find(|(program, letter)| {
@@ -119,7 +122,7 @@ impl Step {
     /// Whether it does the work of a job, and does not only prepare it.
     fn is_work(&self) -> bool {
         let prepares = ["cd", "exit", "fi", "done", "for", ".", "source", "export", "sleep", "set", "umask"];
-        // Some lines let an interpreter sleep.
+        // A word that starts with `sleep ` is a delay, as in `perl -e 'sleep 9'`.
         !self.is_test()
             && !self.words.iter().any(|word| word.starts_with("sleep "))
             && self.words.first().is_some_and(|word| !prepares.contains(&word.as_str()))
@@ -182,7 +185,7 @@ pub(crate) fn exit_code_differences(line: &str) -> Vec<String> {
     found
 }
 
-/// The same for the operators of one shell.
+/// Returns how the exit code of one script can mislead, without the scripts that it passes to other shells.
 fn script_differences(line: &str) -> Vec<String> {
     let steps = split_steps(line);
     let first_work = steps.iter().position(Step::is_work).unwrap_or(steps.len());
@@ -251,7 +254,7 @@ pub(crate) fn name_from_command(command: &str) -> String {
     let mut found: Vec<String> = Vec::new();
     while let Some(name) = names.next().filter(|_| found.len() < NAME_WORDS_MAX) {
         match name {
-            // Its first argument is the lock.
+            // Skip the lock file, the first argument of `flock`.
             "flock" if found.is_empty() => _ = names.next(),
             "run-parts" | "nice" | "ionice" | "timeout" | "nohup" | "chronic" | "cronic" | "env" | "exec"
                 if found.is_empty() => {}

@@ -17,7 +17,7 @@ use sched_proto::action::Action;
 pub use unit::{Manager, is_unit_link, is_unit_subfolder};
 use unit::{Unit, Units, parse_time_span};
 
-/// The default of `AccuracySec`. A timer with more can start notably later than its task.
+/// The default of `AccuracySec`. Larger values are reported, because such a timer can start much later than its task.
 const ACCURACY_DEFAULT_MS: u64 = 60_000;
 /// Settings that start a timer. An empty one removes all that are above it.
 const TRIGGERS: [&str; 6] =
@@ -40,7 +40,7 @@ pub fn import_systemd(files: &[File], context: &Context<'_>) -> Result<Vec<Job>,
             let stem = name.trim_end_matches(".timer");
             let mut draft = JobDraft {
                 source: path.to_owned(),
-                // Users name their units, and must not replace the task of another. No name of a unit has a tilde.
+                // The suffix `~USER` keeps users from replacing each other's tasks: no unit name contains a tilde.
                 name: match units.manager {
                     Manager::User(Some(user)) => format!("{stem}~{user}"),
                     _ => stem.to_owned(),

@@ -99,7 +99,7 @@ pub(super) fn easter(year: i64) -> i64 {
     let weekday = (year + year / 4 + correction + 2 - century + century / 4).rem_euclid(7);
     let from_march = correction - weekday;
     let starts = month_starts(is_leap(year));
-    // 28 days before the full moon's Sunday counts from the end of February.
+    // `from_march` is the number of days from 28 March to Easter.
     year_start(year) + i64::from(starts[2]) + from_march + 27
 }
 

@@ -9,7 +9,7 @@ use crate::hash::{Fnv, splitmix64_finalize};
 
 /// Longest expression in bytes: enough for complete lists in all fields.
 const EXPR_BYTES_MAX: usize = 4096;
-/// Expressions in one text: each search evaluates all of them.
+/// Maximum number of expressions in a schedule, because each search evaluates all of them.
 const EXPRS_MAX: usize = 16;
 
 /// Returns the five fields that an `@` word such as `@daily` stands for. Any other string is returned unchanged.
@@ -93,13 +93,13 @@ impl ExpressionFields {
         };
         let hours = TIME_FIELDS[2].parse(hour, key)?;
         let times = TimesOfDay {
-            // Field HOUR reads at most 24 bits.
+            // The hour field has at most 24 bits, so the cast is lossless.
             hours: hours.bits as u32,
             minutes: TIME_FIELDS[1].parse(minute, key)?.bits,
             seconds: TIME_FIELDS[0].parse(second, key)?.bits,
         };
         let rule = DayRule {
-            // At most bit 12.
+            // The highest month is bit 12, so the cast is lossless.
             months: MONTH.parse(month, key)?.bits as u16,
             month_days: MonthDays::parse(day, key)?,
             weekdays: Weekdays::parse(weekday.strip_prefix('+').unwrap_or(weekday), key)?,
@@ -246,7 +246,7 @@ impl Field {
     /// Parses a number or a name.
     fn parse_number(&self, text: &str) -> Option<u8> {
         if let Some(at) = self.names.iter().position(|name| *name == text) {
-            // At most twelve names.
+            // A field has at most twelve names, so the cast is lossless.
             return Some(self.least + at as u8);
         }
         parse_small_number(text).filter(|n| (self.least..=self.most).contains(n))
@@ -339,7 +339,7 @@ impl MonthDays {
             } else if let Some(day) = item.strip_suffix('w') {
                 field.nearest |= 1 << MONTH_DAY.parse_number(day).ok_or_else(bad)?;
             } else {
-                // At most bit 31.
+                // The highest day is bit 31, so the cast is lossless.
                 field.days |= MONTH_DAY.parse_item(item, key)?.bits as u32;
             }
         }

@@ -115,7 +115,7 @@ impl YearKind {
     const COUNT: usize = 21;
 
     fn from_index(index: usize) -> Self {
-        // Below 7.
+        // The weekday is below 7, so the cast is lossless.
         Self { jan1: (index / 3) as u8, leap: index % 3 == 2, after_leap: index % 3 == 1 }
     }
 
@@ -135,7 +135,7 @@ impl YearKind {
 
     /// Returns the weekday of a day, which may be outside of the year.
     pub(super) fn weekday(self, day: i64) -> u8 {
-        // Below 7.
+        // The weekday is below 7, so the cast is lossless.
         (i64::from(self.jan1) + day).rem_euclid(7) as u8
     }
 }

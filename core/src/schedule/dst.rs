@@ -12,7 +12,7 @@ pub enum DstPolicy {
     Shift,
     /// Like [`Shift`](Self::Shift), but drops skipped times.
     Skip,
-    /// States both, for every cron expression and for rules of days and longer.
+    /// Explicit policies for skipped and for repeated times. Applies to every cron expression, and to rules of days and longer.
     Exactly(SkippedTimePolicy, RepeatedTimePolicy),
 }
 
@@ -57,7 +57,7 @@ impl DstPolicy {
         (DstPolicy::FOLLOW_WALL_CLOCK, "skip-both"),
     ];
 
-    /// Returns the word.
+    /// Returns the name used by API, command line and docs.
     pub fn as_str(self) -> &'static str {
         let found = Self::ALL.into_iter().find(|(policy, _)| *policy == self);
         found.map_or("", |(_, word)| word)

@@ -171,7 +171,7 @@ impl RruleParts {
                     format!("write BYDAY={day}, or FREQ=MONTHLY"),
                 ));
             }
-            // At most 53 in size.
+            // The ordinal is within ±53, so the cast is lossless.
             let nth = (nth as i16, weekday);
             if !self.nth_weekdays.contains(&nth) {
                 self.nth_weekdays.push(nth);
@@ -230,7 +230,7 @@ fn contradiction_error(what: String, instead: impl Into<String>) -> ScheduleErro
 
 /// Parses a weekday without an ordinal. Monday is 0.
 fn parse_weekday(part: &str, value: &str) -> Result<u8, ScheduleError> {
-    // The crate takes any text before the name for "no ordinal", so it gets only the name.
+    // `rrule` ignores invalid characters before a weekday, so pass it only two-letter strings.
     match (value.len() == 2 && value.is_ascii()).then(|| value.parse()) {
         Some(Ok(NWeekday::Every(weekday))) => Ok(weekday as u8),
         _ => Err(invalid(part, value, "one of MO, TU, WE, TH, FR, SA, SU")),
@@ -260,7 +260,7 @@ fn parse_list(part: &str, value: &str, most: i64, zero: bool) -> Result<Vec<i16>
             let without = if zero { "" } else { " without 0" };
             invalid(part, item, format!("numbers of -{most} to {most}{without}, for example {part}=1,-1"))
         })?;
-        // At most 366 in size.
+        // The number is within ±366, so the cast is lossless.
         list.push(number as i16);
     }
     list.sort_unstable();

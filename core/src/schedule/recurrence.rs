@@ -17,9 +17,9 @@ use std::sync::Arc;
 
 /// Shortest interval of `every`: below it, starting a run takes longer than the interval.
 const INTERVAL_MS_MIN: i64 = 10;
-/// RRULEs of one schedule: each search evaluates all of them.
+/// Maximum number of RRULEs in a schedule, because each search evaluates all of them.
 const RULES_MAX: usize = 16;
-/// RDATEs of one schedule; EXDATEs have the same limit.
+/// Maximum number of RDATEs in a schedule, and of EXDATEs.
 const DATES_MAX: usize = 4096;
 /// Longest interval of `every`: a hundred years.
 const INTERVAL_MS_MAX: i64 = 100 * 366 * 86_400_000;
@@ -31,7 +31,7 @@ pub enum NextOccurrence {
     At(Timestamp),
     /// There are no more occurrences.
     Exhausted,
-    /// The search reached its limit without an answer. Search again later and raise an alarm; do not treat it as the end.
+    /// The search reached its limit without a result. Search again later and raise an alarm; do not treat it as the end.
     GaveUp {
         /// No occurrence lies before this instant.
         searched_until: Timestamp,
@@ -194,7 +194,7 @@ impl Recurrence {
         };
         let days = OpenDayFinder { zone: &set.zone, dst: set.dst, calendars };
         let is_before = self.on_closed == ClosedTimePolicy::Before;
-        // Occurrences that move back start after `after`. Those that move forward can start before the closed days around `after`.
+        // An occurrence before `after` can move forward past it. In that case, start the search before the closed days around `after`.
         let mut from = if is_before { after } else { days.search_start(after) };
         loop {
             let next = self.next_unadjusted_after(from, budget);

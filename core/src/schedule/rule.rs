@@ -163,7 +163,7 @@ impl Rule {
                 return not_after(found, self.end);
             }
             let (change, offset) = stretch.end.ok_or(SearchError::End)?;
-            // Leaves out the clock changes long before the next local time.
+            // Jump to a day before the next matching local time, past all clock changes in between.
             let local = next(change + stretch.offset.min(offset))?.ok_or(SearchError::End)?;
             from = change.max(local - DAY_S);
             steps.consume(ZONE_LOOKUP_STEPS, from - 1)?;

@@ -65,7 +65,7 @@ pub(super) fn not_after(found: i64, last: i64) -> SearchResult {
 #[derive(Debug)]
 pub(super) struct SearchStepBudget {
     pub(super) left: Cell<u32>,
-    /// Whether an answer is incomplete because the steps ran out.
+    /// Whether a result is incomplete because the steps ran out.
     pub(super) incomplete: Cell<bool>,
 }
 
@@ -74,9 +74,9 @@ impl SearchStepBudget {
         Self { left: Cell::new(steps), incomplete: Cell::new(false) }
     }
 
-    /// Returns the budget for a single question, such as the next occurrence.
+    /// Returns the budget for a single query, such as for the next occurrence.
     pub(super) fn for_single_query() -> Self {
-        // With jitter, a single question takes about forty searches.
+        // With jitter, a single query takes about forty searches.
         Self::new(64 * RemainingSearchSteps::PER_SEARCH_MAX)
     }
 

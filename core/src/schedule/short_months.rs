@@ -11,7 +11,7 @@ pub(super) const EVERY_MONTH: u16 = 0b1_1111_1111_1110;
 const FEBRUARY: u16 = 1 << 2;
 /// April, June, September and November.
 const MONTHS_WITH_30_DAYS: u16 = 1 << 4 | 1 << 6 | 1 << 9 | 1 << 11;
-/// More selected days are a step such as `*/2`, where day 31 of every month is not expected.
+/// Rules with more selected days get no warning: they are steps such as `*/2`, where nobody expects day 31 in every month.
 const SELECTED_DAYS_MAX: u32 = 4;
 
 /// Returns what a rule skips because it lacks one of the selected days: `months`, or `years` without 29 February. `months` is 0 if the rule

@@ -11,7 +11,7 @@ use super::search::{RemainingSearchSteps, SearchError, SearchResult, not_after};
 use super::times::TimesOfDay;
 use super::zone::Zone;
 
-/// Cost of a stretch in steps: finding its end costs that much more than evaluating a day.
+/// Steps charged for finding the zone's next offset change. Evaluating a day costs one step.
 const OFFSET_PERIOD_STEP_COST: u32 = 40;
 
 /// Slots of a week to examine at most when a rule is compiled.
@@ -42,7 +42,7 @@ pub(super) struct AbsoluteRule {
     pub(super) days: SelectedDays,
     /// The slots of a day that pass the filter, by their first seconds.
     filter: TimesOfDay,
-    /// The seconds of each slot at which the rule occurs, as seconds of the first slot of a day.
+    /// The offsets within each slot at which the rule occurs, in seconds.
     expand: TimesOfDay,
     positions: BySetPositions,
     /// Start of the first slot, in absolute time.
@@ -298,7 +298,7 @@ struct SlotGrid {
     interval: i64,
     /// Slots per day.
     slots: i64,
-    /// Greatest common divisor of the two.
+    /// Greatest common divisor of `interval` and `slots`.
     divisor: i64,
     /// Bit r is set if a slot with remainder r by the divisor passes the filter; empty if all remainders pass.
     remainders: Vec<u64>,
@@ -354,7 +354,7 @@ impl SlotGrid {
             let distance = (member - slot).rem_euclid(self.slots);
             (distance % self.divisor == 0).then(|| distance / self.divisor * self.inverse % circle)
         };
-        // `hits` was true, so there is a member.
+        // The caller has checked `can_pass_filter`, so some member is reached.
         self.members.iter().filter_map(rounds).min().unwrap_or(circle) * self.interval
     }
 }

@@ -60,7 +60,7 @@ pub enum Schedule {
         parents: Vec<TaskRef>,
         /// The outcome that counts.
         on: RequiredOutcome,
-        /// Whether to run after each run of any parent, instead of once when all parents have ended.
+        /// Whether to run after each run of any upstream task, instead of once when all of them have ended.
         each: bool,
     },
     /// Once, some time before an event, for reminders. When the event moves, the run moves with it.
@@ -152,9 +152,9 @@ fn write_zone(f: &mut fmt::Formatter<'_>, zone: &str, dst: DstPolicy) -> fmt::Re
 /// Limits of a schedule. They apply to occurrences, not to manual runs.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Bounds {
-    /// There is no occurrence before it.
+    /// Earliest time of an occurrence.
     pub not_before: Option<Timestamp>,
-    /// There is no occurrence after it.
+    /// Latest time of an occurrence.
     pub until: Option<Timestamp>,
     /// The latest start of a one-shot; after it, the occurrence is missed.
     pub expires: Option<Timestamp>,
@@ -162,7 +162,7 @@ pub struct Bounds {
     pub count: Option<u64>,
     /// Each occurrence is delayed by some time, so that many tasks with one schedule do not start at one instant.
     pub jitter: Option<Jitter>,
-    /// Calendars of the task's namespace: there is no run in one of their times.
+    /// Names of calendars in the task's namespace. No run is scheduled in a time that they close.
     pub calendars: Vec<String>,
     /// Handling of an occurrence whose time a calendar closes.
     pub on_closed: ClosedTimePolicy,
@@ -197,7 +197,7 @@ pub struct Jitter {
     pub seed: u64,
 }
 
-/// Required ending of a task that others wait for.
+/// How an upstream task must end for its downstream task to run.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, strum::IntoStaticStr)]
 #[strum(serialize_all = "snake_case")]
 pub enum RequiredOutcome {

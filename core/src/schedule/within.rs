@@ -1,7 +1,7 @@
 //! One step budget for all searches of a decision.
 //!
-//! Each search has its own limit. But a decision about a time without a leader takes up to some hundred searches, and a count up to some
-//! ten thousand. With a costly rule they could take minutes, and no other task would be fired meanwhile.
+//! Each search has its own limit. But catching up after a time without a leader takes hundreds of searches, and counting missed runs takes
+//! thousands. With a costly rule that could take minutes, in which no other task would fire.
 
 use super::closed::Calendars;
 use super::recurrence::{NextOccurrence, Recurrence, find_last_occurrence};
@@ -24,7 +24,7 @@ pub struct Occurrences<'a> {
 }
 
 impl<'a> Occurrences<'a> {
-    /// Starts a decision.
+    /// Returns the occurrences of a schedule, with a full step budget.
     pub fn new(recurrence: &Recurrence, calendars: &'a Calendars) -> Self {
         Self {
             recurrence: recurrence.clone().with_calendars(calendars),
@@ -49,7 +49,7 @@ impl<'a> Occurrences<'a> {
         self.recurrence.until = self.recurrence.until.min(until);
     }
 
-    /// Whether any answer so far is incomplete because the budget ran out.
+    /// Whether any result so far is incomplete because the budget ran out.
     pub fn hit_step_limit(&self) -> bool {
         self.budget.incomplete.get()
     }
@@ -69,7 +69,7 @@ impl<'a> Occurrences<'a> {
         self.recurrence.first_from(from)
     }
 
-    /// Like [`next_after`](Self::next_after), but records an incomplete answer if the search gave up before `to`.
+    /// Like [`next_after`](Self::next_after), but records an incomplete result if the search gave up before `to`.
     pub fn next_after_or_mark_incomplete(&self, after: Timestamp, to: Timestamp) -> NextOccurrence {
         self.flag_if_incomplete(self.next_after(after), to)
     }
@@ -135,7 +135,7 @@ impl<'a> Occurrences<'a> {
         }
     }
 
-    /// Records an incomplete answer if the search gave up before `to`.
+    /// Records an incomplete result if the search gave up before `to`.
     fn flag_if_incomplete(&self, next: NextOccurrence, to: Timestamp) -> NextOccurrence {
         if matches!(next, NextOccurrence::GaveUp { searched_until } if searched_until < to) {
             self.budget.incomplete.set(true);

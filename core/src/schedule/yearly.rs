@@ -145,7 +145,7 @@ fn weeks_in_previous_year(kind: YearKind, start: u8) -> i64 {
     let before = YearKind {
         jan1: kind.weekday(-days),
         leap: kind.after_leap,
-        // Refers to the year before that one; its weeks do not depend on it.
+        // `Weeks::new` does not read this field.
         after_leap: false,
     };
     Weeks::new(before, start).count

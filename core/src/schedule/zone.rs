@@ -24,7 +24,7 @@ pub(super) enum Zone {
     Named(TimeZone),
 }
 
-/// The longest time before a clock change, or after it, in which local times are skipped or repeated: no offset changes by more.
+/// Upper limit for the length of a gap or a fold, in seconds.
 const OFFSET_CHANGE_MAX: i64 = 2 * OFFSET_MAX;
 
 /// A period without clock changes.
@@ -39,7 +39,7 @@ pub(super) struct OffsetPeriod {
 }
 
 impl OffsetPeriod {
-    /// Returns the local times that run from an instant in this period to its end: the first one, and the end of them.
+    /// Returns the half-open range of local seconds in which runs can occur, from instant `from` to the end of this period.
     pub(super) fn local_range(&self, from: i64, fold: RepeatedTimePolicy) -> (i64, i64) {
         let first = match (self.start, fold) {
             // Leaves out the second pass of a fold.
@@ -127,7 +127,7 @@ impl Zone {
     /// Returns the first instant at which a local time runs, or `None` if the clock skips it and the policy drops it.
     ///
     /// Uses only the offsets of instants and their changes. jiff can also look up a local time directly, but near the last listed change,
-    /// where the rule for later years takes over, its answers contradict those offsets.
+    /// where the rule for later years takes over, its results contradict those offsets.
     pub(super) fn local_to_instant(&self, local: i64, dst: DstPolicy) -> Option<i64> {
         let Zone::Named(zone) = self else {
             return Some(local);

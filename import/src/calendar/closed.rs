@@ -7,7 +7,7 @@ use sched_core::calendar::CalendarSpec;
 use sched_core::limits::CALENDAR_ENTRIES_MAX;
 use sched_core::schedule::{Interval, Zones, day_bounds};
 
-/// Longest row of days that is stored as days. A longer one is stored as an interval, which is a single entry.
+/// Maximum number of consecutive days stored one by one. Longer ranges are stored as a single interval.
 const CONSECUTIVE_DAYS_MAX: i32 = 100;
 
 /// Effect of events.
@@ -26,11 +26,11 @@ pub struct Events {
     pub zone: String,
     /// Whether days or local times are in UTC because neither the caller nor the file names a zone.
     pub assumes_utc: bool,
-    /// Number of events that count, including those that were left out.
+    /// Number of events that pass the filters and are not cancelled, including unreadable ones.
     pub count: usize,
     /// Entries that could not be read, in the order of the file.
     pub left_out: Vec<SkippedEntry>,
-    /// Whole days: the first one, and the day after the last.
+    /// Ranges of all-day events: the first day, and the day after the last.
     pub(super) days: Vec<(i32, i32)>,
     pub(super) intervals: Vec<Interval>,
     pub(super) from: Timestamp,
@@ -50,7 +50,7 @@ impl Events {
         zones: &dyn Zones,
     ) -> Result<CalendarSpec, String> {
         let bounds = |days: &[i32]| day_bounds(days, &self.zone, zones).map_err(|error| error.to_string());
-        // Days of open times become intervals, and so do those that an exception touches.
+        // Days are stored as intervals if the events open time, if the range is long, or if an interval of `open` overlaps them.
         let (mut days, mut edges) = (Vec::new(), Vec::new());
         for (first, end) in self.day_ranges() {
             if effect == EventEffect::Open || end - first > CONSECUTIVE_DAYS_MAX {
@@ -89,9 +89,9 @@ impl Events {
         }
     }
 
-    /// Joins the rows of days: the first day, and the day after the last. Days that are over are dropped.
+    /// Returns the merged ranges of days, each as its first day and the day after its last. Past days are dropped.
     fn day_ranges(&self) -> Vec<(i32, i32)> {
-        // The day before that of the instant in UTC may not be over in the calendar's zone.
+        // Keep one more day: yesterday in UTC may still be today in the calendar's zone.
         let earliest = epoch_day(self.from.plus_millis(-DAY_MS));
         let mut days: Vec<(i32, i32)> = self.days.iter().map(|(first, end)| (*first.max(&earliest), *end)).collect();
         days.sort_unstable();

@@ -8,30 +8,30 @@ use sched_core::text::{decode_text_with_bom, truncate_for_message};
 use std::collections::BTreeMap;
 use std::fmt;
 
-/// Events of one file: the meetings of a lifetime.
+/// Maximum number of events in a file: enough for a lifetime of meetings.
 const EVENTS_MAX: usize = 50_000;
-/// Components within each other. Real files have three levels.
+/// Maximum nesting depth of components. Real files have three levels.
 const DEPTH_MAX: usize = 16;
 
 /// Options for reading a file.
 pub struct Options<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
-    /// Zone of days and of times without one, by its IANA name. If absent, the file names it.
+    /// IANA zone of all-day events and of times without a zone. If `None`, it is taken from the file.
     pub zone: Option<&'a str>,
-    /// Events that end before are dropped.
+    /// Events that end before this instant are dropped.
     pub from: Timestamp,
     /// Recurring events are expanded up to here.
     pub until: Timestamp,
-    /// Only events with one of these texts in their summary, categories or description count; empty for all.
+    /// Keeps only events whose summary, categories or description contain one of these strings. If empty, keeps all.
     pub only: &'a [String],
-    /// Events with one of these texts do not count.
+    /// Drops events that contain one of these strings.
     pub except: &'a [String],
     /// Limit for the evaluation of recurrence rules, for example [`RECURRENCE_STEPS_MAX`](super::RECURRENCE_STEPS_MAX).
     pub steps: u64,
 }
 
-/// Something that was not read.
+/// An event or component that could not be read.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct SkippedEntry {
     /// Line in the file, from 1.
@@ -57,7 +57,7 @@ impl fmt::Display for SkippedEntry {
 pub(super) struct Event {
     pub(super) line: usize,
     pub(super) uid: String,
-    /// For messages; long ones are cut.
+    /// SUMMARY, shortened for use in messages.
     pub(super) summary: String,
     /// Version of the event.
     pub(super) sequence: i64,
@@ -69,12 +69,12 @@ pub(super) struct Event {
     pub(super) rules: Vec<Line>,
     pub(super) dates: Vec<Line>,
     pub(super) exceptions: Vec<Line>,
-    /// Whether the event takes place and was chosen.
+    /// Whether the event passes the filters and is not cancelled.
     pub(super) counts: bool,
     /// Why the event cannot be read.
     pub(super) problem: Option<Problem>,
     cancelled: bool,
-    /// Text by which the event is chosen, in lower case.
+    /// Summary, categories and description in lower case, for the filters.
     text: String,
 }
 
@@ -115,7 +115,7 @@ impl Event {
                 }
                 return;
             }
-            // All others say nothing about time, whatever their names are.
+            // Other properties do not affect the time of an event.
             _ => return,
         };
         match slot {
@@ -156,7 +156,7 @@ pub(super) struct File {
     /// The zone that the file names for all of it (X-WR-TIMEZONE).
     pub(super) zone: Option<String>,
     pub(super) left_out: Vec<SkippedEntry>,
-    /// The event, the definition and its part that are being read.
+    /// The VEVENT that is being read. The next two fields hold the current VTIMEZONE and its current part.
     event: Option<Event>,
     definition: (String, ZoneDefinition),
     observance: Observance,
@@ -182,7 +182,7 @@ impl File {
             }
             is_calendar = true;
             let Some(line) = line else {
-                // Mostly the rest of a description whose lines are not folded.
+                // A malformed line is usually the rest of a badly folded description. Ignore it unless it is a time property.
                 if let Some(event) = file.event.as_mut().filter(|_| is_time_property(&bytes)) {
                     let found = truncate_for_message(&decode_line(&bytes));
                     event.problem = Some(Problem::new(number, format!("{found:?} is not NAME:VALUE")));
@@ -222,7 +222,7 @@ impl File {
                 ("TZID", "VTIMEZONE") => file.definition.0 = line.text(),
                 ("X-LIC-LOCATION", "VTIMEZONE") => file.definition.1.location = Some(line.text()),
                 (_, "STANDARD" | "DAYLIGHT") => file.observance.add_property(line),
-                // Of the calendar itself, of tasks and of alarms.
+                // Ignore other properties, such as those of to-dos and alarms.
                 _ => {}
             }
         }
@@ -239,7 +239,7 @@ impl File {
     fn begin_component(&mut self, name: &str, line: usize, options: &Options<'_>) {
         match name {
             "VEVENT" => {
-                // One without an end.
+                // Close the previous event if its END is missing.
                 self.end_component(name, false, options);
                 self.event = Some(Event { line, ..Event::default() });
             }

@@ -8,9 +8,10 @@ use std::fmt;
 /// Properties that contain times.
 const TIME_PROPERTIES: [&str; 8] =
     ["DTEND", "DTSTART", "DURATION", "EXDATE", "EXRULE", "RDATE", "RECURRENCE-ID", "RRULE"];
-/// Parameters of one line; real ones have up to ten. Each item of a list checks all of them: without a limit, one line could take hours.
+/// Maximum number of parameters in a line; real lines have up to ten. They are searched for each item of a list, so without a limit one
+/// line could take hours.
 const PARAMETERS_MAX: usize = 32;
-/// Longest date or time, with spaces around it. It is read again for each event that it is compared with, so no longer text is searched.
+/// Maximum length of a date or time, including spaces. A value may be parsed once for each event, so it must be short.
 const DATE_TIME_BYTES_MAX: usize = 32;
 
 /// A problem in a file, with its location.
@@ -50,7 +51,7 @@ pub(super) struct DateOrTime {
 pub(super) struct Line {
     /// Where it begins in the file, from 1.
     pub(super) number: usize,
-    /// In upper case.
+    /// Name of the property, in upper case.
     pub(super) name: String,
     parameters: Vec<(String, String)>,
     pub(super) value: String,
@@ -107,7 +108,7 @@ impl Line {
         self.value.split(',').map(str::trim).filter(|item| !item.is_empty())
     }
 
-    /// Returns the value as people read it.
+    /// Returns the value with its backslash escapes resolved.
     pub(super) fn text(&self) -> String {
         let mut text = String::with_capacity(self.value.len());
         let mut chars = self.value.chars();
@@ -184,7 +185,7 @@ fn trim_carriage_returns(line: &[u8]) -> &[u8] {
     &line[..end]
 }
 
-/// Decodes a line. Programs that do not write UTF-8 write Latin-1 or a relative of it; only names can differ between them.
+/// Decodes a line as UTF-8, or else as Latin-1. A wrong guess garbles only names, because times are ASCII.
 pub(super) fn decode_line(bytes: &[u8]) -> String {
     match std::str::from_utf8(bytes) {
         Ok(text) => text.to_owned(),

@@ -13,9 +13,9 @@ use std::cell::Cell;
 
 pub(super) const DAY_MS: i64 = 86_400_000;
 
-/// Times of one file: far more than a calendar can hold, because many of them overlap.
+/// Maximum number of occurrences in a file. It is far above the limit of a calendar, because overlapping occurrences merge.
 pub(super) const EVENT_OCCURRENCES_MAX: usize = 100_000;
-/// Steps charged for each rule, for its tables.
+/// Steps charged for compiling a rule.
 const STEPS_CHARGED_PER_RULE: u64 = 1_000;
 /// Steps charged for a rule whose search found nothing: the limit of one search.
 const FAILED_SEARCH_STEPS: u64 = 100_000;
@@ -25,7 +25,7 @@ const FAILED_SEARCH_STEPS: u64 = 100_000;
 pub(super) enum Failure {
     /// The event is left out.
     Event(Problem),
-    /// The file is refused.
+    /// The file is rejected.
     File(Problem),
 }
 
@@ -35,7 +35,7 @@ impl From<Problem> for Failure {
     }
 }
 
-/// The first time of an event, and the clock by which it repeats.
+/// The first occurrence of an event, and the zone in which it repeats.
 #[derive(Clone, Debug)]
 pub(super) struct Series {
     pub(super) first: Timestamp,
@@ -50,7 +50,7 @@ impl Series {
         self.clock.to_datetime(to_jiff_timestamp(at))
     }
 
-    /// Returns the instant of a moment, if it is within the supported years. Without a zone of its own it is one of this clock.
+    /// Converts a date or time to an instant, if it is within the supported years. A local time is in the zone of the series.
     pub(super) fn to_instant(&self, moment: DateOrTime) -> Option<Timestamp> {
         match moment.form {
             _ if self.is_day => local_to_instant(moment.local.date().to_datetime(Time::midnight()), &TimeZone::UTC),
@@ -60,7 +60,8 @@ impl Series {
     }
 }
 
-/// Returns the instant of a local time. A skipped one is later by the length of the gap, and a repeated one the first, as in RFC 5545.
+/// Converts a local time to an instant as in RFC 5545: a skipped time moves forward by the length of the gap, and a repeated time means its
+/// first pass.
 pub(super) fn local_to_instant(local: DateTime, zone: &TimeZone) -> Option<Timestamp> {
     zone.to_timestamp(local).ok().map(from_jiff)
 }
@@ -73,7 +74,7 @@ pub(super) fn to_jiff_timestamp(at: Timestamp) -> jiff::Timestamp {
 /// Reads an instant of a line: RDATE, UNTIL.
 pub(super) type InstantParser<'a> = dyn Fn(&Line, &str) -> Result<Timestamp, Failure> + 'a;
 
-/// A recurrence rule. Its ends are apart, because files combine them in ways that a schedule refuses.
+/// A recurrence rule. COUNT and UNTIL are kept separately, because files combine them in ways that a schedule rejects.
 struct Rule {
     parts: Vec<String>,
     count: Option<u64>,
@@ -103,7 +104,7 @@ impl Rule {
     }
 }
 
-/// The clock of an event, under any name.
+/// Zone data that returns the event's zone for every name.
 struct FixedZoneLookup(TimeZone);
 
 impl Zones for FixedZoneLookup {
@@ -124,7 +125,7 @@ impl StepBudget {
     ///
     /// # Errors
     ///
-    /// Refuses the file when none are left.
+    /// Rejects the file when none are left.
     pub(super) fn spend(&self, line: &Line, steps: u64) -> Result<(), Failure> {
         let what =
             "and the recurring events before it take too long to evaluate; split the file into several calendars";
@@ -147,7 +148,7 @@ impl StepBudget {
         let mut begins = rules.is_empty();
         for line in rules {
             let rule = Rule::read(line, instant)?;
-            // A rule that ends before the first time leaves nothing of the event, as in other calendars.
+            // If all rules end before DTSTART, even the first occurrence is dropped, as in other calendar programs.
             begins |= rule.until >= series.first;
             if rule.until >= series.first.max(from) {
                 self.expand_rule(line, &rule, series, from, until, &mut times)?;
@@ -194,7 +195,7 @@ impl StepBudget {
         let calendars = Calendars::default();
         let mut occurrences = Occurrences::new(&recurrence, &calendars);
         occurrences.set_end(until.min(rule.until));
-        // Compiling has searched for the first time. The same search again measures its cost.
+        // Compiling searched for the first occurrence without counting steps. Repeat that search to charge them.
         occurrences.next_after(series.first.plus_millis(-1));
         // COUNT includes the times that are over.
         let begin = match rule.count {
@@ -229,7 +230,7 @@ impl StepBudget {
     }
 }
 
-/// Returns the refusal of a file with too many times.
+/// Returns the error that rejects a file with too many occurrences.
 pub(super) fn too_many_times_error(line: &Line) -> Failure {
     Failure::File(line.problem_at_line(format!(
         "leads to more than {EVENT_OCCURRENCES_MAX} times; choose fewer events, or an earlier end"

@@ -12,11 +12,11 @@ use windows_timezones::WindowsTimezone;
 
 /// Longest name of a zone, in bytes: twice the longest that Windows has.
 const NAME_BYTES_MAX: usize = 255;
-/// Definitions are expanded from here on. Before, the offset of the first change counts.
+/// The recurring clock changes of a VTIMEZONE are computed from this instant on.
 const EXPANSION_START: Timestamp = Timestamp::EPOCH;
 /// Time after the calendar's end up to which definitions are expanded, because single events can be later: 30 years.
 const EXPANSION_MARGIN_MS: i64 = 30 * 366 * 86_400_000;
-/// Clock changes that follow each other faster count as one.
+/// Clock changes that are closer together than this are merged.
 const CHANGE_SPACING_MIN_S: i64 = 86_400;
 /// Abbreviation of the local time of a definition, in the TZif format.
 const ABBREVIATION: &[u8] = b"LCL\0";
@@ -76,7 +76,7 @@ pub(super) struct ZoneResolver<'a> {
     pub(super) work: StepBudget,
     /// End of the calendar.
     pub(super) until: Timestamp,
-    /// Answers so far: a file repeats its names for each event.
+    /// Cache of lookups, because a file repeats its zone names in each event.
     pub(super) known: RefCell<BTreeMap<String, Result<Option<Zone>, Failure>>>,
 }
 
@@ -152,7 +152,8 @@ impl ZoneDefinition {
             changes.extend(times.into_iter().map(|at| OffsetChange { second: to_unix_seconds(at), before, after }));
         }
         changes.sort_unstable();
-        // Many definitions let both parts begin on the same day, centuries ago. And each search looks at all changes of some days.
+        // Merge changes that are close together. Many files start STANDARD and DAYLIGHT on the same day, and dense changes would slow down
+        // every search.
         changes.dedup_by(|next, last| {
             let is_close = next.second - last.second < CHANGE_SPACING_MIN_S;
             if is_close {
@@ -208,7 +209,7 @@ fn zone_from_changes(changes: &[OffsetChange]) -> Option<TimeZone> {
     data.extend(kinds);
     for offset in offsets {
         data.extend(offset.seconds().to_be_bytes());
-        // Not daylight saving time, which makes no difference here, and the first abbreviation.
+        // The DST flag, which does not matter here, and the index of the abbreviation.
         data.extend([0_u8, 0]);
     }
     data.extend(ABBREVIATION);

@@ -39,7 +39,7 @@ pub(super) fn convert_random_delay(minutes: Option<&String>, draft: &mut JobDraf
     }
 }
 
-/// Returns the shell that runs a command, and carries over who hears of its failure.
+/// Returns the action that runs a command in a shell, and turns MAILTO into notifications of failures.
 pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: &mut JobDraft) -> CommandAction {
     draft.start_once();
     let addresses = env.get("MAILTO").into_iter().flat_map(|list| list.split(','));
@@ -58,7 +58,7 @@ pub(super) fn convert_command(command: &str, user: &str, env: Variables, draft: 
         env,
         dir,
         user: Some(user.to_owned()),
-        // Services that a job restarts stay.
+        // As under cron, daemons that the job starts keep running after it ends.
         keep_processes: true,
         ..CommandAction::default()
     }

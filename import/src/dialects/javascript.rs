@@ -29,7 +29,7 @@ const SYNTAX_REJECTING_STEP_WITHOUT_END: SyntaxRules =
     SyntaxRules { start: StepWithoutEndRule::Rejected, ..NATIVE_SYNTAX };
 
 impl LibraryRules {
-    /// Reads five fields, or six with the second first. Returns the texts of the day fields too.
+    /// Reads five fields, or six with the second first. Returns the strings of the day fields too.
     fn read(&self, text: &str) -> Result<(Fields, String, String), TranslationError> {
         let text = expand_cron_macro(text);
         let with_second = match text.split_ascii_whitespace().count() {
@@ -134,7 +134,7 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
     let weekday = weekday.trim_start_matches('+').to_ascii_lowercase().replace("sun-sun", "7-7").replace("-sun", "-7");
     let plain = format!("{before} {weekday}");
     let (mut fields, day, weekday) = library.read(plain.trim())?;
-    // The first item of a list decides.
+    // A list counts as a wildcard if its first item is `*`.
     let is_open = |text: &str| text.starts_with("*,") || is_wildcard(text);
     fields.both = both || is_open(&day) || is_open(&weekday);
     let times = [&fields.seconds, &fields.minutes, &fields.hours];
@@ -153,7 +153,7 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
         ..LENIENT
     };
     let (fields, ..) = library.read(text)?;
-    // The offset is that of the instant at which a clock of UTC shows the local time.
+    // node-cron looks up the offset as if the local time were UTC, so east of Greenwich it finds the second pass of a repeated time.
     let fold = context.zones.zone(context.zone).and_then(|zone| next_backward_clock_change(&zone, context.now));
     let fold = match fold.is_some_and(|fold| fold.after >= 0) {
         true => RepeatedTimePolicy::Second,

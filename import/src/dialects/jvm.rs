@@ -35,7 +35,7 @@ pub(super) fn translate_quartz(text: &str) -> Result<Translation, TranslationErr
         )
     };
     let mut written = vec![fields.to_native_cron()?];
-    // In a shorter month, a working day near the day after the last one is the last one, if that is a Friday.
+    // In a month that is one day too short for `31W` (or `29W`, `30W`), Quartz runs on the last day if that is a Friday.
     let after_last = match day {
         "29W" => Some((28, 1 << 2)),
         "30W" => Some((29, 1 << 2)),
@@ -108,7 +108,7 @@ fn parse_quartz_weekdays(text: &str) -> Result<Field, TranslationError> {
     if let Some(day) = text.strip_suffix('L') {
         return Ok(Field::from_special_forms(format!("{}L", weekdays.parse_number(day)? - 1)));
     }
-    // Names mean the same here.
+    // Keep the original spelling only for names: Quartz numbers the weekdays differently.
     let same = if text.contains(|c: char| c.is_ascii_digit()) { "" } else { text };
     Ok(WEEKDAY.field_from_bits(same, parse_quartz_list(&weekdays, text)? >> 1))
 }
@@ -125,7 +125,7 @@ fn check_quartz_years(text: &str) -> Result<Option<String>, TranslationError> {
 
 /// Reads an expression of Spring: six fields from the second on.
 pub(super) fn translate_spring(text: &str) -> Result<Translation, TranslationError> {
-    // Days count from 0, which no month has.
+    // Spring counts days from 0, which shifts steps such as `*/2`. Day 0 itself never matches.
     let from_0 = FieldSpec { least: 0, ..MONTH_DAY };
     let [second, minute, hour, day, month, weekday] = split_fields(text)?;
     let mut days = from_0.parse_field(day, NATIVE_SYNTAX)?;

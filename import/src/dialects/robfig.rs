@@ -38,7 +38,7 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
         false => ("0", text),
     };
     let [minute, hour, day, month, weekday] = split_fields(rest)?;
-    // A wildcard with a step above 1 restricts.
+    // `*/2` does not count as a wildcard when the two day fields are combined.
     let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));
     let mut fields = Fields::parse([second, minute, hour, day, month, weekday], &WEEKDAY, |unit, text| {
         unit.parse_field(text, NATIVE_SYNTAX)

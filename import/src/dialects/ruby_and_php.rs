@@ -24,7 +24,7 @@ pub(super) fn translate_fugit(text: &str, context: &Context<'_>) -> Result<Trans
     let [second, minute, hour, day, month, weekday] = split_fields(&words)?;
     let days: Field = day.split(',').map(parse_fugit_month_day).collect::<Result<_, _>>()?;
     let months = parse_fugit_field(&MONTH, month)?;
-    // Only months that have one of the days remain, even if a weekday is enough.
+    // fugit drops months that are too short for all selected days, even if the weekday alone would match.
     let longest = |month: u8| match month {
         2 => 29,
         4 | 6 | 9 | 11 => 30,
@@ -167,7 +167,8 @@ fn parse_week_filter(text: &str) -> Option<WeekFilter> {
     Some(WeekFilter { every: every.into(), plus: plus.parse::<u16>().ok()?.into(), days: 0 })
 }
 
-/// Returns when repeated times run: a run is left out if its local time is that of the run before, as if only one time is repeated.
+/// Returns the policy for repeated times. fugit skips a run with the same local time as the previous run, so the second pass runs only if
+/// the repeated period has at least two runs.
 fn fugit_repeated_time_policy(fields: &Fields, zone: Option<&str>, context: &Context<'_>) -> RepeatedTimePolicy {
     let zone = context.zones.zone(zone.unwrap_or(context.zone));
     let Some(fold) = zone.and_then(|zone| next_backward_clock_change(&zone, context.now)) else {
@@ -238,7 +239,7 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     let (mut days, days_fail) = parse_php_field(&MONTH_DAY, day)?;
     let (mut weekdays, weekdays_fail) = parse_php_field(&PHP_WEEKDAY, weekday)?;
     let mut both = is_wildcard(day) || is_wildcard(weekday);
-    // Where one day field fails, the other one is not enough.
+    // If the library fails on one day field, a match of the other field does not start the job.
     if !both && (days_fail || weekdays_fail) {
         both = true;
         if !days_fail {
@@ -265,7 +266,7 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
 const PHP_WEEKDAY: FieldSpec =
     FieldSpec { names: &["-", "mon", "tue", "wed", "thu", "fri", "sat", "sun"], ..WEEKDAY_WILDCARD_INCLUDES_7 };
 
-/// Reads a field. The library fails when it looks at some items, and finds nothing behind them; also returns whether there is one.
+/// Parses a field. Some items make the library fail, so that later items never match. The flag says whether the field has such an item.
 fn parse_php_field(unit: &FieldSpec, text: &str) -> Result<(Field, bool), TranslationError> {
     let (mut numbers, mut special, mut fails) = (0, Vec::new(), false);
     for item in text.split(',') {
@@ -300,7 +301,7 @@ fn parse_php_special_day(unit: &FieldSpec, item: &str) -> Result<Option<String>,
     })
 }
 
-/// Reads an item; `None` if the library fails whenever it looks at it.
+/// Parses an item. Returns `None` if evaluating it makes the library fail.
 fn parse_php_list_item(unit: &FieldSpec, item: &str) -> Result<Option<u64>, TranslationError> {
     let is_weekday = *unit == PHP_WEEKDAY;
     if item == "*" || item == "?" && (is_weekday || *unit == MONTH_DAY) {
@@ -351,7 +352,7 @@ fn parse_php_range(unit: &FieldSpec, text: &str) -> Result<Option<u64>, Translat
     if ends.0 < unit.least || ends.0 > ends.1 {
         return Ok(None);
     }
-    // A step beyond the field leaves a single number, which is not the first one.
+    // A step larger than the field selects a single number: the step modulo the size of the field.
     let count = usize::from(unit.most - unit.least) + 1;
     Ok(Some(match u8::try_from(step) {
         Ok(step) if step <= unit.most => range_bits(ends.0, ends.1, step),

@@ -78,7 +78,7 @@ pub(crate) fn translate_on_calendar(text: &str, context: &Context<'_>) -> Result
     })
 }
 
-/// Writes a weekday among the last seven days of the month as the last one.
+/// Rewrites "a Friday in the last seven days of the month" as `5L`, and likewise for other weekdays.
 fn simplify_last_weekday(mut fields: Fields) -> Fields {
     let is_last_week =
         fields.days.special.iter().map(String::as_str).eq(["L", "L-1", "L-2", "L-3", "L-4", "L-5", "L-6"]);
@@ -117,7 +117,7 @@ fn parse_component(unit: &FieldSpec, text: &str) -> Result<Field, TranslationErr
     let text = text.replace("..", "-");
     for item in text.split(',') {
         let (range, step) = item.split_once('/').unwrap_or((item, ""));
-        // A step without an end must be taken at least once.
+        // systemd rejects `50/15`: the start plus one step must fit the field.
         let is_short = !range.contains('-')
             && unit.parse_number(range).is_ok_and(|first| {
                 let step = step.parse::<u32>().unwrap_or_default();
@@ -154,7 +154,7 @@ fn parse_days_from_month_end(text: &str) -> Result<Field, TranslationError> {
     })
 }
 
-/// Writes the years as they are written here; those of two digits are complete.
+/// Converts the years to native syntax, and expands two-digit years.
 fn translate_years(text: &str) -> Result<Option<String>, TranslationError> {
     if text == "*" {
         return Ok(None);

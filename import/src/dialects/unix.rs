@@ -27,7 +27,7 @@ pub(super) fn translate_vixie(text: &str, is_debian: bool) -> Result<Translation
     let mut fields = Fields::parse(["0", minute, hour, day, month, weekday], &WEEKDAY_SUNDAY_0_OR_7, |unit, text| {
         text.split(',').map(|item| parse_vixie_list_item(unit, item, is_debian)).collect()
     })?;
-    // A field that begins with a star restricts nothing, whatever follows.
+    // A day must match both day fields if either begins with a star, even `*/2`.
     fields.both = day.starts_with('*') || weekday.starts_with('*');
     let clock = if minute.starts_with('*') || hour.starts_with('*') {
         (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)
@@ -58,7 +58,7 @@ fn parse_vixie_list_item(unit: &FieldSpec, item: &str, is_debian: bool) -> Resul
 /// Reads an expression of BusyBox. Its fields are rings: a range that ends before it starts goes round.
 pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationError> {
     let [minute, hour, day, month, weekday] = split_fields(expand_cron_macro(text))?;
-    // Days count from 0, which no month has.
+    // BusyBox counts days from 0, which shifts steps such as `*/2`. Day 0 itself never matches.
     let days = FieldSpec { least: 0, ..MONTH_DAY };
     let field = |unit: &FieldSpec, text: &str| unit.parse_list(text, parse_busybox_list_item);
     let mut days = field(&days, day)?;
@@ -72,7 +72,7 @@ pub(super) fn translate_busybox(text: &str) -> Result<Translation, TranslationEr
 }
 
 fn parse_busybox_list_item(unit: &FieldSpec, item: &str) -> Result<u64, TranslationError> {
-    // A start without an end stands alone, whatever its step.
+    // BusyBox ignores the step in `5/15`.
     const SYNTAX_RULES: SyntaxRules =
         SyntaxRules { open: "*", start: StepWithoutEndRule::Alone, reversed: ReversedRange::Round };
     let range = item.split('/').next().unwrap_or_default();

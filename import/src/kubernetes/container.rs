@@ -6,10 +6,10 @@ use serde_json::Value;
 
 /// Fields of a Job that are carried over, or mean nothing without Kubernetes.
 const KNOWN_JOB_FIELDS: [&str; 4] = ["template", "backoffLimit", "activeDeadlineSeconds", "ttlSecondsAfterFinished"];
-/// The same for its pod.
+/// Fields of a pod that are not reported as left out.
 const KNOWN_POD_FIELDS: [&str; 6] =
     ["containers", "securityContext", "restartPolicy", "activeDeadlineSeconds", "hostNetwork", "volumes"];
-/// The same for its container.
+/// Fields of a container that are not reported as left out.
 const KNOWN_CONTAINER_FIELDS: [&str; 12] = [
     "name",
     "image",
@@ -108,7 +108,7 @@ fn is_on(flag: &Value) -> bool {
     parse_flag(flag) == Some(true)
 }
 
-/// Without a policy, only the newest version of an image is looked for before each run.
+/// Returns the pull policy. By default, Kubernetes pulls before each run only if the tag is `latest` or missing.
 fn pull_policy(container: &Value, image: &str) -> PullPolicy {
     let name = image.rsplit('/').next().unwrap_or_default();
     match container["imagePullPolicy"].as_str() {
@@ -158,7 +158,7 @@ fn convert_security_context(context: &Value, action: &mut ContainerAction, draft
     }
 }
 
-/// Carries over folders of the machine. All other volumes belong to the pod's cluster.
+/// Converts `hostPath` volumes. Other volumes exist only in Kubernetes, and are reported as left out.
 fn convert_volumes(pod: &Value, container: &Value, action: &mut ContainerAction, draft: &mut JobDraft) {
     let known = pod["volumes"].as_array().map_or(&[][..], Vec::as_slice);
     for mount in container["volumeMounts"].as_array().into_iter().flatten() {

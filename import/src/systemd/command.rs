@@ -4,10 +4,10 @@ use super::unit::Manager;
 use crate::shell;
 use std::collections::BTreeMap;
 
-/// Size to which the variables of one command may be able to grow. No task has a command of that size.
+/// Limit for the size of a command after its variables are expanded. No task could hold a larger command.
 const EXPANDED_BYTES_MAX: usize = 256 * 1024;
-/// Values of specifiers that are known only when a command starts. In a text, a noncharacter of Unicode stands for each, until [`quote`]
-/// replaces it by these words of a shell. They ignore the `PATH` of the service, which may have folders of a lesser user.
+/// Specifiers whose values are known only when a command starts. A Unicode noncharacter is the placeholder for each, until [`quote`]
+/// replaces it by this shell code. `command -p` ignores the service's `PATH`, which may contain folders of an unprivileged user.
 const LATE_VALUES: [(char, &str); 8] = [
     (HOME, "\"$HOME\""),
     (USER, "\"$(command -p id -un)\""),
@@ -31,12 +31,12 @@ fn late_value(c: char) -> Option<&'static str> {
     LATE_VALUES.iter().find(|(mark, _)| *mark == c).map(|(_, words)| *words)
 }
 
-/// Whether a text is completely known at the import.
+/// Whether a string is completely known at the import.
 pub(super) fn is_literal(text: &str) -> bool {
     text.chars().all(|c| late_value(c).is_none())
 }
 
-/// Writes a text for a shell, which fills in late values and changes nothing else.
+/// Writes a string for a shell, which fills in late values and changes nothing else.
 pub(super) fn quote(text: &str) -> String {
     let (mut quoted, mut literal) = (String::new(), String::new());
     for c in text.chars() {
@@ -51,7 +51,7 @@ pub(super) fn quote(text: &str) -> String {
     quoted
 }
 
-/// What decides the specifiers of a unit, such as `%i`.
+/// The context for expanding the specifiers of a unit, such as `%i`.
 #[derive(Clone, Copy)]
 pub(super) struct Specifiers<'a> {
     unit: &'a str,
@@ -253,7 +253,7 @@ impl Command {
             WordPart::Words(name) => format!("${name}"),
         };
         let starter = match lesser_user {
-            // Root has entered the folder, perhaps through a link of the user to a place that the user cannot reach.
+            // Enter the folder again as the user: root may have followed the user's link to a place that the user may not reach.
             Some(user) if !self.is_privileged => {
                 format!(r#"/sbin/runuser -u {} -- /usr/bin/env -C "$(pwd -P)" "#, quote(user))
             }
@@ -312,9 +312,9 @@ fn expand_variables(word: &str, env: &BTreeMap<String, String>) -> Result<Vec<Ve
 /// The meaning of a backslash.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Escapes {
-    /// That of C; other escapes are errors.
+    /// Escapes as in C; unknown escapes are errors.
     Strict,
-    /// That of C; other escapes stay as they are. For command lines.
+    /// Escapes as in C; unknown escapes are kept. Used for command lines.
     Lenient,
     /// The next character stands for itself, and a quote needs no end. For the values of variables.
     Plain,

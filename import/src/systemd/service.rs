@@ -9,7 +9,8 @@ use std::collections::BTreeMap;
 
 /// `PATH` of services. systemd looks for programs there, whatever a service sets.
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Names of exit codes, as `systemd-analyze exit-status` lists them: the first code, and its name with the following ones.
+/// Names of exit codes, as `systemd-analyze exit-status` lists them. Each entry has a first code, and the names of consecutive codes from
+/// there.
 const EXIT_CODE_NAMES: [(i32, &str); 2] = [
     (0, "SUCCESS FAILURE INVALIDARGUMENT NOTIMPLEMENTED NOPERMISSION NOTINSTALLED NOTCONFIGURED NOTRUNNING"),
     (
@@ -112,7 +113,7 @@ fn read_environment(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraf
     Ok(env)
 }
 
-/// Refuses a command that would start with other arguments, because a setting that changes its variables is left out.
+/// Rejects a command that would start with other arguments, because a setting that changes its variables is left out.
 fn check_variables(unit: &Unit, command: &Command, env: &Variables, draft: &mut JobDraft) -> Result<(), String> {
     for (name, is_split) in command.variables() {
         if unit.has("Service", "UnsetEnvironment") {
@@ -148,7 +149,7 @@ fn convert_type(unit: &Unit, commands: &[(&str, Command)], draft: &mut JobDraft)
     if !is_oneshot && count("ExecStartPost") > 0 {
         draft.report_difference("ExecStartPost runs beside ExecStart there; here after its successful end");
     }
-    // A oneshot service is active while it starts; any other one has started at once.
+    // A oneshot service counts as starting until it exits, so the start timeout limits it. Other types use `RuntimeMaxSec`.
     let names: &[&str] = if is_oneshot { &["TimeoutSec", "TimeoutStartSec"] } else { &["RuntimeMaxSec"] };
     let parse = |text: &str| {
         if text == "infinity" { Some(0) } else { parse_time_span(text) }
@@ -186,7 +187,7 @@ fn read_user(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> R
         );
         return Ok(Some(user.to_owned()));
     }
-    // Such a user does not exist outside its service, and root would have more rights.
+    // A dynamic user exists only within its service. Use the worker's user, because root would have more rights.
     if unit.accept_off("Service", "DynamicUser") {
         return Ok(None);
     }
@@ -215,7 +216,7 @@ fn read_success_codes(unit: &Unit, draft: &mut JobDraft) -> Vec<i32> {
     codes
 }
 
-/// Returns the folder of the task, where `None` is the home, and the commands of a shell that go on from there.
+/// Returns the task's working directory (`None` for the home), and any `cd` command that the script must run first.
 fn read_folder(
     unit: &Unit,
     specifiers: Specifiers<'_>,

@@ -17,19 +17,19 @@ const USER_UNIT_BYTES_MAX: usize = 16 * 1024;
 /// The instance of systemd that runs a unit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Manager<'a> {
-    /// That of the system.
+    /// The system's instance.
     System,
-    /// That of a user; without a name, that of each user.
+    /// A user's instance. `None` stands for units that apply to every user.
     User(Option<&'a str>),
 }
 
 impl<'a> Manager<'a> {
-    /// Returns the manager that the path of a file names, which can be that of a copy.
+    /// Returns the manager that a unit file belongs to by its path. The path may be in a copy of a machine's files.
     pub fn of(path: &'a str) -> Option<Self> {
         let mut folders: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
         folders.pop();
         folders.pop_if(|folder| is_unit_subfolder(folder));
-        // The first of these folders counts, and the first `home`: a user chooses the names of all folders below it.
+        // Trust only the outermost `.config` or `.local`, and the outermost `home`: a user can name the folders below them freely.
         let is_in_home = |folder: &&str| matches!(*folder, ".config" | ".local");
         match (folders.iter().position(is_in_home), &folders[..]) {
             (Some(own), _) => match folders[..own] {
@@ -163,7 +163,8 @@ impl<'a> Units<'a> {
             let files = names.iter().map(move |name| self.folders.get(format!("{name}.{ending}").as_str()));
             files.flatten().flatten()
         };
-        // Of drop-ins with the same name, one counts: that for all units last, then by search path, then the most specific one.
+        // Of drop-ins with the same name, only one applies. Those for all units lose; then the search path decides, then the more specific
+        // name.
         let mut drop_ins: Vec<&&File> = in_folders("d").collect();
         drop_ins.sort_by_key(|file| (file.name(), matches!(file.folder(), "service.d" | "timer.d"), search_rank(file)));
         drop_ins.dedup_by_key(|file| file.name());
@@ -181,7 +182,7 @@ impl<'a> Units<'a> {
         }
         let links = in_folders("wants").chain(in_folders("requires")).chain(in_folders("upholds"));
         unit.others.extend(links.map(|link| format!("{}/{}", link.folder(), link.name())));
-        // An alias is a link, so it has the same text. Drop-ins of all names count there.
+        // A file with the same content may be an alias of the unit, and systemd also applies the drop-ins of aliases.
         let aliases = self.files.iter().filter(|(other, files)| **other != file.name() && files[0].text == file.text);
         let of_aliases = aliases.filter_map(|(alias, _)| self.folders.get(format!("{alias}.d").as_str()));
         for file in of_aliases.flatten() {
@@ -279,7 +280,7 @@ impl Unit {
         self.all_values(section, name).pop()
     }
 
-    /// Returns the last value of a setting, which does not count as understood for that.
+    /// Returns the last value of a setting, without marking it as understood.
     pub(super) fn peek(&self, section: &str, name: &str) -> Option<&str> {
         self.lines(section, &[name]).pop().map(|line| line.value.as_str())
     }
@@ -289,7 +290,7 @@ impl Unit {
         self.parse_synonyms(section, &[name], parse)
     }
 
-    /// The same for a setting with several names.
+    /// Like [`parse`](Self::parse), for a setting with several names.
     pub(super) fn parse_synonyms<T>(
         &self,
         section: &str,
@@ -305,7 +306,7 @@ impl Unit {
         self.parse(section, name, parse_flag).unwrap_or(false)
     }
 
-    /// Returns whether a flag is on. It is understood only if it is off.
+    /// Returns whether a flag is on. A flag that is on is reported as left out.
     pub(super) fn accept_off(&self, section: &str, name: &str) -> bool {
         let is_on = self.flag(section, name);
         self.parse(section, name, |text| parse_flag(text).filter(|is_on| !is_on));
@@ -343,7 +344,7 @@ fn join_continued_lines(text: &str) -> Vec<String> {
     // The indent of a continued line stays. It matters within quotes.
     for line in text.lines().filter(|line| !line.trim_start().starts_with(['#', ';'])) {
         let backslashes = line.len() - line.trim_end_matches('\\').len();
-        // Two backslashes are one in the value.
+        // An even number of backslashes are escapes, and do not continue the line.
         match line.strip_suffix('\\').filter(|_| backslashes % 2 == 1) {
             Some(part) => {
                 begun.push_str(part);
