@@ -3,9 +3,9 @@
 use super::WorkerClock;
 use super::config::OwnerRules;
 use super::detached::{DetachedAttempts, StartTime};
-use super::executors::{Executors, Outcome};
+use super::executors::{Executor, Executors, Outcome};
 use super::output::{OutputStore, OutputWriter, SecretRedactor};
-use super::stop::{StopCause, StopRequester, StopSignal, StopUrgency};
+use super::stop::{StopCause, StopRequester, StopUrgency};
 use super::traces::{KeyValue, Span, SpanKind, Tracer};
 use super::wire::Job;
 use futures::FutureExt;
@@ -37,20 +37,10 @@ impl AttemptRunner {
     pub(crate) async fn run(&self, job: &Job, stopper: &StopRequester) -> Option<RunResult> {
         log_step(job, "run started");
         let started = StartTime::now(&self.clock);
-        match job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled()) {
-            Some(parent) => self.run_traced(started, job, parent, stopper).await,
-            None => self.run_with_start_time(started, job, stopper).await,
-        }
-    }
-
-    /// Runs an attempt with a span of its own, below which those of the command appear.
-    async fn run_traced(
-        &self,
-        started: StartTime,
-        job: &Job,
-        parent: TraceContext,
-        stopper: &StopRequester,
-    ) -> Option<RunResult> {
+        let Some(parent) = job.trace.filter(|trace| trace.sampled && self.tracer.is_enabled()) else {
+            return self.run_with_start_time(started, job, stopper).await;
+        };
+        // The attempt gets a span of its own, which is the parent of the spans of its command.
         let context = parent.child(job.token.to_string().as_bytes());
         let job = Job { trace: Some(context), ..job.clone() };
         let result = self.run_with_start_time(started, &job, stopper).await?;
@@ -165,12 +155,11 @@ impl AttemptRunner {
         started: StartTime,
     ) -> Outcome {
         let mut signal = stopper.signal();
-        let executor = self.executors.for_action(&job.action);
-        let execution = executor.execute(job, &mut signal, output);
+        let execution = self.executors.execute(job, &mut signal, output);
         // Kubernetes counts from the start of the pod, which may have to wait for a node.
         let limit = job.time_limit.filter(|_| !matches!(job.action, Action::Kubernetes(_)));
         let passed = self.clock.time_since_boot().saturating_sub(started.boot);
-        let limits = enforce_time_limit(stopper, stopper.signal(), (limit, passed), self.grace);
+        let limits = enforce_time_limit(stopper, limit, passed, self.grace);
         tokio::select! {
             // First: an attempt that is over is not asked to end.
             biased;
@@ -245,19 +234,18 @@ fn build_attempt_span(job: &Job, context: TraceContext, parent: TraceContext, re
 /// Asks the attempt to end when its time is over. Kills an attempt that was asked to end, for any reason, when the grace is over.
 async fn enforce_time_limit<T>(
     stopper: &StopRequester,
-    mut signal: StopSignal,
-    (limit, passed): (Option<Duration>, Duration),
+    limit: Option<Duration>,
+    passed: Duration,
     grace: Duration,
 ) -> T {
+    let mut signal = stopper.signal();
+    let asked_to_end = signal.wait_for_urgency(StopUrgency::Terminate);
     if let Some(limit) = limit {
-        if tokio::time::timeout(limit.saturating_sub(passed), signal.wait_for_urgency(StopUrgency::Terminate))
-            .await
-            .is_err()
-        {
+        if tokio::time::timeout(limit.saturating_sub(passed), asked_to_end).await.is_err() {
             stopper.escalate(StopUrgency::Terminate, StopCause::TimeLimit(limit));
         }
     } else {
-        signal.wait_for_urgency(StopUrgency::Terminate).await;
+        asked_to_end.await;
     }
     tokio::time::sleep(grace).await;
     if let Some(cause) = stopper.cause() {

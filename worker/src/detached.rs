@@ -8,7 +8,7 @@
 use crate::WorkerClock;
 use crate::results::ResultFolders;
 use crate::wire::{Job, job_from_wire, job_to_wire};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use prost::Message as _;
 use sched_core::{AttemptToken, Timestamp};
 use sched_proto::action::Action;
@@ -121,24 +121,19 @@ impl DetachedAttempts {
         })
     }
 
-    fn files(&self) -> MutexGuard<'_, Files> {
-        // Each change is a single step.
-        self.files.lock()
-    }
-
     /// Returns the attempts that have a file.
     pub(crate) fn attempt_tokens(&self) -> Vec<AttemptToken> {
-        self.files().used.keys().copied().collect()
+        self.files.lock().used.keys().copied().collect()
     }
 
     /// Returns the file of an attempt.
     pub(crate) fn file(&self, token: AttemptToken) -> Option<Arc<AttemptFile>> {
-        Some(self.files().used.get(&token)?.file.clone())
+        Some(self.files.lock().used.get(&token)?.file.clone())
     }
 
     /// Returns the record of an attempt that was [noted](Self::write_record), or started by an earlier worker.
     pub(crate) fn record(&self, token: AttemptToken) -> Option<AttemptRecord> {
-        self.files().used.get(&token)?.record.clone()
+        self.files.lock().used.get(&token)?.record.clone()
     }
 
     /// Returns the record of an attempt that can be adopted. After a restart of the machine, only the file of a command can still have a result.
@@ -167,7 +162,7 @@ impl DetachedAttempts {
         let entry = Entry::new(path, file.into(), decode(&bytes, &self.boot));
         let file = entry.file.clone();
         // Also after an error, so that the file is deleted with the attempt.
-        self.files().used.insert(job.token, entry);
+        self.files.lock().used.insert(job.token, entry);
         file.initialize_with_record(&bytes)?;
         file.sync()?;
         File::open(&self.dir)?.sync_all()
@@ -175,7 +170,7 @@ impl DetachedAttempts {
 
     /// Opens the file of a container again, locked, for a new supervisor. Returns `None` if it has one.
     pub(crate) fn reopen_locked_file(&self, token: AttemptToken) -> io::Result<Option<File>> {
-        let path = self.files().used.get(&token).map(|entry| entry.path.clone());
+        let path = self.files.lock().used.get(&token).map(|entry| entry.path.clone());
         let file = open(&path.ok_or(ErrorKind::NotFound)?)?;
         match file.try_lock() {
             Ok(()) => Ok(Some(file)),
@@ -186,7 +181,7 @@ impl DetachedAttempts {
 
     /// Returns a locked file for a command. Its supervisor writes the record, so that this process does not wait for the disk.
     pub(crate) async fn reserve_command_file(&self, token: AttemptToken) -> io::Result<Arc<AttemptFile>> {
-        let spare = self.files().spare.pop();
+        let spare = self.files.lock().spare.pop();
         let entry = match spare {
             Some(entry) => entry,
             None => {
@@ -197,21 +192,21 @@ impl DetachedAttempts {
             }
         };
         let file = entry.file.clone();
-        self.files().used.insert(token, entry);
+        self.files.lock().used.insert(token, entry);
         Ok(file)
     }
 
     /// Lets the file of a command serve another one, after this one's end is recorded. Its supervisor must be done with it, and it must not
     /// contain output.
     pub(crate) fn allow_reuse(&self, token: AttemptToken) {
-        if let Some(entry) = self.files().used.get_mut(&token) {
+        if let Some(entry) = self.files.lock().used.get_mut(&token) {
             entry.is_reusable = true;
         }
     }
 
     /// Takes back the file of an attempt whose end is recorded, if that needs no disk. Returns whether the attempt has no file any more.
     pub(crate) fn try_recycle(&self, token: AttemptToken) -> bool {
-        let files = &mut *self.files();
+        let files = &mut *self.files.lock();
         let Some(entry) = files.used.get_mut(&token) else {
             return true;
         };
@@ -224,7 +219,7 @@ impl DetachedAttempts {
 
     /// Deletes the file of an attempt. Blocks.
     pub(crate) fn delete_file(&self, token: AttemptToken) {
-        let entry = self.files().used.remove(&token);
+        let entry = self.files.lock().used.remove(&token);
         if let Some(Entry { path, .. }) = entry
             && let Err(e) = fs::remove_file(&path)
         {

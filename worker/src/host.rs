@@ -2,7 +2,7 @@
 
 use crate::WorkerStatus;
 use crate::attempt::{AttemptRunner, log_step};
-use crate::detached::AttemptRecord as Outsider;
+use crate::detached::AttemptRecord;
 use crate::executors::PodWaitReasons;
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
@@ -37,8 +37,6 @@ pub(crate) struct LocalAttemptHost {
     /// Tells executors the id of the cluster, as its leader has said it.
     known_cluster: watch::Sender<String>,
     nodes: watch::Receiver<Vec<String>>,
-    /// Whether `nodes` can still change.
-    nodes_open: bool,
     leave: mpsc::Receiver<Duration>,
     status: watch::Sender<WorkerStatus>,
     /// Each ends with its result, or without one if it is detached.
@@ -71,7 +69,6 @@ impl LocalAttemptHost {
             cluster,
             known_cluster,
             nodes,
-            nodes_open: true,
             leave,
             status,
             runs: JoinSet::new(),
@@ -99,8 +96,8 @@ impl LocalAttemptHost {
     }
 
     /// Follows attempts that have gone on while the worker was restarted.
-    pub(crate) fn adopt_attempts(&mut self, attempts: Vec<Outsider>) {
-        for Outsider { job, started, .. } in attempts {
+    pub(crate) fn adopt_attempts(&mut self, attempts: Vec<AttemptRecord>) {
+        for AttemptRecord { job, started, .. } in attempts {
             log_step(&job, "run adopted");
             let (runner, stopper) = (self.runner.clone(), StopRequester::new());
             self.stoppers.insert(job.token, stopper.clone());
@@ -175,13 +172,7 @@ impl WorkerHost for LocalAttemptHost {
                     None => Event::Detached(token),
                 }
             }
-            changed = self.nodes.changed(), if self.nodes_open => match changed {
-                Ok(()) => Event::Nodes(self.nodes.borrow_and_update().clone()),
-                Err(_) => {
-                    self.nodes_open = false;
-                    Event::Tick
-                }
-            },
+            Ok(()) = self.nodes.changed() => Event::Nodes(self.nodes.borrow_and_update().clone()),
             Ok(()) = self.waits.changed() => {
                 self.is_progress_due = true;
                 Event::Tick
@@ -217,10 +208,10 @@ impl WorkerHost for LocalAttemptHost {
 
     /// Extends the lease of the supervisors, which act on their own when nothing newer arrives, and publishes the status.
     fn observe_engine(&mut self, engine: &Engine) {
-        if let (Some(supervision), Some((since, length))) = (&self.supervision, engine.lease()) {
-            supervision.extend_lease(Lease { since, length });
-        }
         if let Some(supervision) = &self.supervision {
+            if let Some((since, length)) = engine.lease() {
+                supervision.extend_lease(Lease { since, length });
+            }
             let ends_with_worker = |token: &AttemptToken| self.runner.outside.file(*token).is_none();
             supervision.schedule_detach(|| self.stoppers.keys().any(ends_with_worker));
         }
@@ -231,17 +222,9 @@ impl WorkerHost for LocalAttemptHost {
             gone: false,
         };
         if let Some(cluster) = new.engine.cluster.clone() {
-            self.known_cluster.send_if_modified(|known| {
-                let is_new = *known != cluster;
-                *known = cluster;
-                is_new
-            });
+            self.known_cluster.send_if_modified(|known| std::mem::replace(known, cluster) != *known);
         }
-        self.status.send_if_modified(|old| {
-            let changed = *old != new;
-            *old = new;
-            changed
-        });
+        self.status.send_if_modified(|status| std::mem::replace(status, new) != *status);
     }
 }
 
@@ -254,19 +237,7 @@ async fn read_output_chunk(output: Arc<OutputStore>, request: pb::OutputRequest)
     let wait = Duration::from_millis(request.wait_ms.into());
     let piece = output.read(run, request.attempt_number, request.offset, limit, wait);
     match piece.await {
-        Ok(piece) => pb::OutputChunk {
-            request: request.request,
-            status: pb::OutputStatus::Ok.into(),
-            offset: piece.offset,
-            data: piece.data,
-            next_offset: piece.next_offset,
-            end: piece.end,
-            attempt_number: piece.attempt,
-            size: piece.size,
-            line: piece.line,
-            times: piece.times,
-            reason: String::new(),
-        },
+        Ok(piece) => pb::OutputChunk { request: request.request, status: pb::OutputStatus::Ok.into(), ..piece },
         Err(ReadError::NotFound) => output_error_chunk(&request, pb::OutputStatus::NotFound, String::new()),
         Err(e @ ReadError::Failed(_)) => output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
     }

@@ -49,11 +49,10 @@ use attempt::AttemptRunner;
 use detached::DetachedAttempts;
 use executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
-    MailOptions, NodeQueueExecutor, SampleExecutor,
+    MailOptions, NodeQueueExecutor,
 };
 use host::LocalAttemptHost;
 use journal::{Journal, JournalError, JournalOptions};
-use orphans::OrphanReaper;
 use output::{OutputLimits, OutputStore};
 use sched_client::worker::driver::run_worker_loop;
 use sched_client::worker::link::{Dialer, GrpcDialer};
@@ -69,14 +68,13 @@ use std::sync::Arc;
 use std::time::Duration;
 use supervisor::{ContainmentError, ProcessContainment, SupervisorManager};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use traces::Tracer;
 
 /// Default time between asking an attempt to end and killing it.
 pub const GRACE_DEFAULT: Duration = Duration::from_secs(5);
 
 /// Options of a worker.
-#[derive(Debug)]
 pub struct WorkerOptions {
     /// Name, unique in the cluster.
     pub name: String,
@@ -232,16 +230,15 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
                 clock.clone(),
             ),
             http: HttpExecutor::new(clock.clone(), cluster_id.clone()),
-            sample: SampleExecutor,
             mail: MailExecutor::new(options.mail, clock.clone()),
-            container: ContainerExecutor::new(
-                rules.containers.clone().unwrap_or_default(),
-                outside.clone(),
-                supervision.clone(),
-                cluster_id.clone(),
-                options.grace,
-                clock.clone(),
-            ),
+            container: ContainerExecutor {
+                engine: rules.containers.clone().unwrap_or_default(),
+                outside: outside.clone(),
+                supervision: supervision.clone(),
+                cluster: cluster_id.clone(),
+                grace: options.grace,
+                clock: clock.clone(),
+            },
             kubernetes: KubernetesExecutor::new(rules.clone(), cluster_id),
             node: options.node_tasks,
         },
@@ -286,7 +283,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
     });
-    Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _orphans: OrphanReaper::start() })
+    Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _orphans: orphans::start_reaper() })
 }
 
 /// Finds the attempts that went on while the worker was restarted, and tells the engine of them. Also returns those that are over, of which
@@ -297,11 +294,11 @@ fn find_detached_attempts(
 ) -> (Vec<detached::AttemptRecord>, Vec<AttemptToken>) {
     let (mut followed, mut forgotten) = (Vec::new(), Vec::new());
     for token in outside.attempt_tokens() {
-        let is_it = |record: &Record| match record {
+        let is_it = |record: &&Record| match record {
             Record::Started { token: other, .. } | Record::Ended { token: other, .. } => *other == token,
-            Record::Refused { .. } | Record::Recorded { .. } | Record::Opening { .. } | Record::Opened { .. } => false,
+            _ => false,
         };
-        match recovered.open.iter().find(|record| is_it(record)) {
+        match recovered.open.iter().find(is_it) {
             Some(Record::Started { .. }) => {
                 if let Some(record) = outside.adoptable_record(token) {
                     recovered.followed.insert(
@@ -326,7 +323,7 @@ pub struct WorkerHandle {
     status: watch::Receiver<WorkerStatus>,
     task: JoinHandle<()>,
     supervision: Option<SupervisorManager>,
-    _orphans: OrphanReaper,
+    _orphans: JoinSet<()>,
 }
 
 impl WorkerHandle {

@@ -11,38 +11,22 @@ use std::io;
 use std::path::Path;
 use std::time::Duration;
 use tokio::signal::unix::{Signal, SignalKind, signal};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
 /// Between two looks: several times as long as an attempt leaves its own ended process unasked.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Collects orphans until dropped; does nothing unless this process is init.
-#[derive(Debug)]
-pub(crate) struct OrphanReaper(Option<JoinHandle<()>>);
-
-impl OrphanReaper {
-    /// Starts collecting. Must be called within a runtime.
-    pub(crate) fn start() -> Self {
-        if !getpid().is_init() {
-            return Self(None);
-        }
+/// Reaps orphans until the result is dropped. Does nothing unless this process is init. Must be called within a runtime.
+pub(crate) fn start_reaper() -> JoinSet<()> {
+    let mut reaper = JoinSet::new();
+    if getpid().is_init() {
         match signal(SignalKind::child()) {
-            Ok(child_ended) => Self(Some(tokio::spawn(reap_orphans(child_ended)))),
-            Err(e) => {
-                tracing::warn!(error = %e, "orphans are not collected; run an init above this process");
-                Self(None)
-            }
+            Ok(child_ended) => drop(reaper.spawn(reap_orphans(child_ended))),
+            Err(e) => tracing::warn!(error = %e, "orphans are not collected; run an init above this process"),
         }
     }
-}
-
-impl Drop for OrphanReaper {
-    fn drop(&mut self) {
-        if let Some(task) = &self.0 {
-            task.abort();
-        }
-    }
+    reaper
 }
 
 async fn reap_orphans(mut child_ended: Signal) {

@@ -163,9 +163,9 @@ fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
 /// The host's own name, as far as it makes a name.
 pub(crate) fn hostname() -> String {
     let name = sched_client::machine::host_name().unwrap_or_default();
-    let plain: String = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c)).collect();
-    // A name has 256 bytes.
-    let short: String = plain.chars().take(200).collect();
+    let plain = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c));
+    // The name of a worker has at most 256 bytes, including its suffix.
+    let short: String = plain.take(200).collect();
     if short.is_empty() { "worker".to_owned() } else { short }
 }
 

@@ -148,16 +148,12 @@ impl Tracer {
 
     /// Returns the number of spans that the collector has accepted.
     pub fn exported_count(&self) -> u64 {
-        self.read_counter(|counts| &counts.exported)
+        self.0.as_ref().map_or(0, |queue| queue.counts.exported.load(Ordering::Relaxed))
     }
 
     /// Returns the number of spans that were dropped, because the queue was full or the collector did not accept them.
     pub fn dropped_count(&self) -> u64 {
-        self.read_counter(|counts| &counts.dropped)
-    }
-
-    fn read_counter(&self, of: impl Fn(&SpanCounts) -> &AtomicU64) -> u64 {
-        self.0.as_ref().map_or(0, |queue| of(&queue.counts).load(Ordering::Relaxed))
+        self.0.as_ref().map_or(0, |queue| queue.counts.dropped.load(Ordering::Relaxed))
     }
 }
 

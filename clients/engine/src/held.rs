@@ -169,6 +169,10 @@ impl HeldAttempts {
         other.is_none()
     }
 
+    fn state(&self, token: AttemptToken) -> Option<&State> {
+        self.entries.get(&token).map(|entry| &entry.state)
+    }
+
     fn insert(&mut self, id: RunId, token: AttemptToken, state: State) {
         let told = None;
         self.entries.insert(token, Entry { id, state, told });
@@ -270,7 +274,7 @@ impl HeldAttempts {
     ///
     /// Without good contact the permission may be old, but it is still a committed fact: the attempt is refused, not started.
     pub(crate) fn on_granted(&mut self, token: AttemptToken, has_good_contact: bool) {
-        match self.entries.get(&token).map(|entry| &entry.state) {
+        match self.state(token) {
             Some(State::Coming { step: StartPrecondition::Asking, .. }) if has_good_contact => self.start(token),
             Some(State::Coming { step: StartPrecondition::Asking, .. }) => self.refuse(token, NO_CONTACT_REASON),
             // It was refused or has ended, and the leader has not heard of it.
@@ -280,7 +284,7 @@ impl HeldAttempts {
 
     /// Starts an attempt. From here on its token is used, whatever happens.
     fn start(&mut self, token: AttemptToken) {
-        let Some(State::Coming { run, .. }) = self.entries.get(&token).map(|entry| &entry.state) else {
+        let Some(State::Coming { run, .. }) = self.state(token) else {
             return;
         };
         // The worker lets go of what another one will follow. Otherwise it would take the end of its attempt for a cancel.
@@ -315,9 +319,7 @@ impl HeldAttempts {
 
     /// An attempt has ended.
     pub(crate) fn on_ended(&mut self, token: AttemptToken, result: RunResult) {
-        let Some(entry) = self.entries.get(&token) else { return };
-        let State::Running { .. } = entry.state else { return };
-        let id = entry.id;
+        let Some(&Entry { id, state: State::Running { .. }, .. }) = self.entries.get(&token) else { return };
         self.busy -= 1;
         self.running -= 1;
         if self.disowned {
@@ -329,11 +331,7 @@ impl HeldAttempts {
 
     /// Refuses an attempt that has not started. It never will.
     fn refuse(&mut self, token: AttemptToken, reason: &str) {
-        let Some(entry) = self.entries.get(&token) else { return };
-        let State::Coming { step, .. } = entry.state else {
-            return;
-        };
-        let id = entry.id;
+        let Some(&Entry { id, state: State::Coming { step, .. }, .. }) = self.entries.get(&token) else { return };
         match step {
             StartPrecondition::Waiting => self.waiting.retain(|waiting| *waiting != token),
             StartPrecondition::Starting | StartPrecondition::Asking => self.busy -= 1,
@@ -343,7 +341,7 @@ impl HeldAttempts {
 
     /// Ends an attempt for good. One that has not arrived will not start if it comes later.
     pub(crate) fn kill(&mut self, id: RunId, token: AttemptToken) {
-        match self.entries.get(&token).map(|entry| &entry.state) {
+        match self.state(token) {
             Some(State::Over { .. }) => drop(self.untold.insert(token)),
             Some(_) => self.stop_or_refuse(token),
             None if self.settled.contains(token) => {}
@@ -352,7 +350,7 @@ impl HeldAttempts {
     }
 
     fn stop_or_refuse(&mut self, token: AttemptToken) {
-        match self.entries.get(&token).map(|entry| &entry.state) {
+        match self.state(token) {
             Some(State::Running { .. }) => {
                 let order = EngineCommand::Stop(token, StopUrgency::Terminate, StopCause::Cancelled);
                 self.orders.push(order);
@@ -363,7 +361,7 @@ impl HeldAttempts {
 
     /// The end of an attempt is committed. The attempt is forgotten, but its token is remembered.
     pub(crate) fn on_result_committed(&mut self, token: AttemptToken) {
-        match self.entries.get(&token).map(|entry| &entry.state) {
+        match self.state(token) {
             Some(State::Over { .. }) => {
                 self.mark_completed(token);
                 if !self.journal_failed {
@@ -474,12 +472,7 @@ impl HeldAttempts {
 
     /// Returns the attempts for Hello. If there are too many, refused ones are left out: the leader sends their `Run` again.
     pub(crate) fn attempts_for_hello(&self) -> Vec<pb::Attempt> {
-        let is_refused = |entry: &Entry| {
-            let State::Over { report, .. } = &entry.state else {
-                return false;
-            };
-            matches!(report, Report::Refused(_))
-        };
+        let is_refused = |entry: &Entry| matches!(entry.state, State::Over { report: Report::Refused(_), .. });
         let (refused, others): (Vec<_>, Vec<_>) = self.entries.iter().partition(|(_, entry)| is_refused(entry));
         let all = others.into_iter().chain(refused).take(SESSION_ATTEMPT_TOKENS_MAX);
         all.map(|(token, entry)| attempt_to_wire(entry.id, *token)).collect()

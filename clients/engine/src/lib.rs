@@ -168,10 +168,6 @@ impl LeaderStreamState {
             | LeaderStreamState::Open { address } => Some(address),
         }
     }
-
-    fn is_open(&self) -> bool {
-        matches!(self, LeaderStreamState::Open { .. })
-    }
 }
 
 /// The journal belongs to another worker.
@@ -295,7 +291,7 @@ impl Engine {
 
     /// Whether the leader has welcomed the worker on this stream.
     pub fn is_stream_open(&self) -> bool {
-        self.stream.is_open()
+        matches!(self.stream, LeaderStreamState::Open { .. })
     }
 
     /// Returns the worker's state, for status pages and metrics.

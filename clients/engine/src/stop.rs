@@ -34,15 +34,14 @@ pub enum StopCause {
 impl StopCause {
     /// Returns the reason for operators.
     pub fn describe(self) -> String {
+        let in_words = |limit: Duration| format_duration(u64::try_from(limit.as_millis()).unwrap_or(u64::MAX));
         match self {
             StopCause::Cancelled => "cancelled".to_owned(),
             StopCause::TimeLimit(limit) => {
-                let ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-                format!("killed: it ran longer than its time limit of {}", format_duration(ms))
+                format!("killed: it ran longer than its time limit of {}", in_words(limit))
             }
             StopCause::NoProgress(limit) => {
-                let ms = u64::try_from(limit.as_millis()).unwrap_or(u64::MAX);
-                format!("killed: it reported no progress for {}, its progress timeout", format_duration(ms))
+                format!("killed: it reported no progress for {}, its progress timeout", in_words(limit))
             }
             StopCause::ContactLost => "killed: the worker lost contact with the leader".to_owned(),
             StopCause::Leaving => "killed: the worker is stopping".to_owned(),

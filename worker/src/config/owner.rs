@@ -62,7 +62,7 @@ impl Serialize for EngineChoice {
 }
 
 /// Rules of a worker's owner. An action must also pass the rules of its task's namespace.
-#[derive(Clone, PartialEq, Eq, Serialize, Debug)]
+#[derive(Clone, PartialEq, Eq, Serialize, Debug, Default)]
 pub struct OwnerRules {
     /// Kinds of actions.
     #[serde(serialize_with = "serialize_allow_list")]
@@ -85,32 +85,19 @@ pub struct OwnerRules {
     pub kubernetes: Option<AllowList>,
 }
 
-impl Default for OwnerRules {
-    fn default() -> Self {
-        Self {
-            allow_actions: AllowList::ANY,
-            allow_users: AllowList::ANY,
-            containers: None,
-            container_paths: None,
-            container_privileges: None,
-            kubernetes: None,
-        }
-    }
-}
-
 impl OwnerRules {
     /// Checks the settings.
     ///
     /// # Errors
     /// An action, a privilege, a path or the engine is invalid.
     pub fn resolve(settings: CommonSettings) -> Result<Self, ConfigError> {
-        let allow_actions = parse_allow_list(settings.allow_actions);
+        let allow_actions = settings.allow_actions.map_or(AllowList::ANY, parse_allow_list);
         check_known_names("allow_actions", "an action", &allow_actions, &ACTIONS)?;
-        let container_privileges = settings.container_privileges.map(|names| parse_allow_list(Some(names)));
+        let container_privileges = settings.container_privileges.map(parse_allow_list);
         if let Some(privileges) = &container_privileges {
             check_known_names("container_privileges", "a privilege", privileges, &PRIVILEGES)?;
         }
-        let container_paths = settings.container_paths.map(|names| parse_allow_list(Some(names)));
+        let container_paths = settings.container_paths.map(parse_allow_list);
         let mut paths = container_paths.iter().filter_map(AllowList::names).flatten();
         if let Some(path) = paths.find(|path| !path.starts_with('/')) {
             return Err(invalid_setting(
@@ -124,8 +111,8 @@ impl OwnerRules {
             containers: containers.as_deref().map(EngineChoice::parse).transpose()?,
             container_paths,
             container_privileges,
-            kubernetes: settings.kubernetes.map(|names| parse_allow_list(Some(names))),
-            allow_users: parse_allow_list(settings.allow_users),
+            kubernetes: settings.kubernetes.map(parse_allow_list),
+            allow_users: settings.allow_users.map_or(AllowList::ANY, parse_allow_list),
             allow_actions,
         })
     }
@@ -258,11 +245,9 @@ fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known:
     }
 }
 
-/// Reads names, or one of the words for all and none. Without the setting all are allowed, but an empty one allows none.
-fn parse_allow_list(names: Option<Vec<String>>) -> AllowList {
-    let Some(names) = names else { return AllowList::ANY };
-    let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).collect();
-    let names: Vec<String> = names.into_iter().filter(|name| !name.is_empty()).collect();
+/// Reads names, or one of the words for all and none. An empty list allows none.
+fn parse_allow_list(names: Vec<String>) -> AllowList {
+    let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
     match names.as_slice() {
         [only] if only == ALLOW_ANY_KEYWORD => AllowList::ANY,
         [only] if only == ALLOW_NONE_KEYWORD => AllowList::from_names::<String>([]),
@@ -354,7 +339,7 @@ mod tests {
     #[test]
     fn empty_list_allows_nothing() {
         for names in [vec![], vec![String::new()]] {
-            assert!(!parse_allow_list(Some(names)).allows("www"));
+            assert!(!parse_allow_list(names).allows("www"));
         }
     }
 

@@ -2,7 +2,7 @@
 
 use super::not_started::StartPlace;
 use super::process::ProcessGroup;
-use super::{Executor, Outcome, not_started, secrets};
+use super::{Outcome, not_started, secrets};
 use crate::WorkerClock;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::offload::NamespaceThreads;
@@ -16,13 +16,12 @@ use crate::supervisor::{
 use crate::users::{CommandUsers, ProcessContext, inspect_as};
 use crate::wire::Job;
 use futures::FutureExt;
-use futures::future::BoxFuture;
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};
 use rustix::io::Errno;
 use rustix::process::Signal;
 use sched_core::run::Verdict;
-use sched_proto::action::{Action, CommandAction, ProcessLimits};
-use sched_supervisor::{AttemptFile, SupervisorCommand, pre_exec};
+use sched_proto::action::{CommandAction, ProcessLimits};
+use sched_supervisor::{AttemptFile, ProcessSpec, SupervisorCommand, pre_exec};
 use std::borrow::Cow;
 use std::ffi::OsString;
 use std::fs::File;
@@ -105,14 +104,17 @@ impl CommandExecutor {
         Self { surroundings, users: Arc::new(users), supervision, outside, clock }
     }
 
-    async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
-        let Action::Command(action) = &job.action else {
-            return Outcome::failure(format!("not a command: {}", job.action.name()));
-        };
+    pub(super) async fn run(
+        &self,
+        job: &Job,
+        action: &CommandAction,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
         if let Some(supervision) = &self.supervision
             && let Some((record, file)) = self.outside.record(job.token).zip(self.outside.file(job.token))
         {
-            return self.adopt(supervision, (&record, file), action, stop, output).await;
+            return self.adopt(supervision, &record, file, action, stop, output).await;
         }
         let prepared = tokio::select! {
             biased;
@@ -147,7 +149,8 @@ impl CommandExecutor {
     async fn adopt(
         &self,
         supervision: &SupervisorManager,
-        (record, file): (&AttemptRecord, Arc<AttemptFile>),
+        record: &AttemptRecord,
+        file: Arc<AttemptFile>,
         action: &CommandAction,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
@@ -243,7 +246,7 @@ impl CommandExecutor {
             };
             let (birth, pipe) = birth()?;
             let record = self.outside.encode(job, "", StartTime::now(&self.clock));
-            let ended = match supervision.start(job, birth, (&file, &record), leave, requests > 1).await {
+            let ended = match supervision.start(job, birth, &file, record, leave, requests > 1).await {
                 Ok(process) => monitor_process(supervision, process, pipe, stop, output).await,
                 Err(e) => ProcessEnd::NotStarted(e).into(),
             };
@@ -292,27 +295,31 @@ impl CommandExecutor {
             return Err(io::Error::new(ErrorKind::InvalidInput, "no program is named"));
         }
         let (reader, writer) = io::pipe()?;
-        let birth = ProcessLaunch {
+        let ProcessLimits { cpu_s, memory_bytes, files } = action.limits.unwrap_or_default();
+        let spec = ProcessSpec {
             argv: action.argv.clone(),
-            env: self.environment(job, &place).map_err(io::Error::other)?,
+            env: self.environment(job, action, &place).map_err(io::Error::other)?,
             dirs: place.dirs,
             user: place.credentials,
             umask: place.umask,
             entry: place.entry,
             login: place.login,
-            limits: to_supervisor_limits(action.limits.unwrap_or_default()),
+            limits: pre_exec::Limits { cpu_s, memory_bytes, files },
             keep_processes: action.keep_processes,
-            stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?,
-            output: writer,
+            ..ProcessSpec::default()
         };
+        let birth =
+            ProcessLaunch { spec, stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?, output: writer };
         Ok((birth, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
     }
 
     /// The task's own stands above the worker's, and what says which run it is above both.
-    fn environment(&self, job: &Job, place: &ProcessContext) -> Result<Vec<(OsString, OsString)>, String> {
-        let Action::Command(CommandAction { env, secret_env, .. }) = &job.action else {
-            return Ok(Vec::new());
-        };
+    fn environment(
+        &self,
+        job: &Job,
+        action: &CommandAction,
+        place: &ProcessContext,
+    ) -> Result<Vec<(OsString, OsString)>, String> {
         let mut all: Vec<(OsString, OsString)> = vec![
             ("PATH".into(), self.surroundings.path.clone()),
             ("SHELL".into(), SHELL.into()),
@@ -324,8 +331,8 @@ impl CommandExecutor {
         all.extend(place.login.is_none().then(|| ("LANG".into(), self.surroundings.lang.clone())));
         let owned = |(name, value): (String, String)| (name.into(), value.into());
         all.extend(trace_variable(job).map(owned));
-        all.extend(env.clone().into_iter().map(owned));
-        for (name, secret) in secret_env {
+        all.extend(action.env.clone().into_iter().map(owned));
+        for (name, secret) in &action.secret_env {
             let value = secrets::resolve_secret_ref(secret, &job.secrets)?;
             if value.contains(&0) {
                 return Err(format!(
@@ -340,10 +347,6 @@ impl CommandExecutor {
         all.extend(paths.into_iter().map(|(name, path)| (name.into(), path.into())));
         Ok(all)
     }
-}
-
-fn to_supervisor_limits(limits: ProcessLimits) -> pre_exec::Limits {
-    pre_exec::Limits { cpu_s: limits.cpu_s, memory_bytes: limits.memory_bytes, files: limits.files }
 }
 
 /// Returns the input as a file in memory. A pipe would end early if the worker ended before the process has read all of it.
@@ -384,27 +387,16 @@ async fn run_unsupervised(
 }
 
 fn spawn_process_group(birth: ProcessLaunch) -> io::Result<ProcessGroup> {
+    let spec = birth.spec;
     let errors = birth.output.try_clone()?;
-    let (program, args) = birth.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
+    let (program, args) = spec.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
-    command.args(args).env_clear().envs(birth.env);
+    command.args(args).env_clear().envs(spec.env);
     let input = birth.stdin.map_or_else(Stdio::null, Stdio::from);
     command.stdin(input).stdout(birth.output).stderr(errors);
-    let birth =
-        pre_exec::PreExec::new(birth.entry.as_deref(), &birth.dirs, birth.user.as_ref(), birth.umask, birth.limits)?;
+    let birth = pre_exec::PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
     pre_exec::set_pre_exec(command.as_std_mut(), birth);
     ProcessGroup::spawn(&mut command)
-}
-
-impl Executor for CommandExecutor {
-    fn execute<'a>(
-        &'a self,
-        job: &'a Job,
-        stop: &'a mut StopSignal,
-        output: &'a mut OutputWriter,
-    ) -> BoxFuture<'a, Outcome> {
-        self.run(job, stop, output).boxed()
-    }
 }
 
 /// What tells a process who it is. It stands above the task's own environment.

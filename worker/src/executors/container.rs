@@ -10,7 +10,7 @@ mod registry;
 mod watch;
 
 use super::command::{outcome_from_exit_code, run_identity_env_vars, trace_variable};
-use super::{Executor, Outcome, secrets, wait_for_cluster_id};
+use super::{Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
 use crate::detached::{AttemptRecord, DetachedAttempts, StartTime, format_token};
@@ -24,10 +24,9 @@ use engine::{ContainerInfo, Engine, EngineError, State};
 use futures::FutureExt;
 use futures::future::BoxFuture;
 use log::ContainerLogCopier;
-pub(super) use log::write_parts;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::text::hex;
-use sched_proto::action::{Action, ContainerAction, PullPolicy, Volume};
+use sched_proto::action::{ContainerAction, PullPolicy, Volume};
 use sched_supervisor::SupervisorCommand;
 use sha2::{Digest as _, Sha256};
 use std::collections::HashMap;
@@ -65,32 +64,21 @@ const ROOT_ENGINE_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/podman/pod
 
 /// Runs containers.
 pub struct ContainerExecutor {
-    engine: EngineChoice,
-    outside: Arc<DetachedAttempts>,
-    supervision: Option<SupervisorManager>,
+    pub(crate) engine: EngineChoice,
+    pub(crate) outside: Arc<DetachedAttempts>,
+    pub(crate) supervision: Option<SupervisorManager>,
     /// The cluster's id, once it is known.
-    cluster: values::Receiver<String>,
+    pub(crate) cluster: values::Receiver<String>,
     /// Time between asking a container to end and killing it.
-    grace: Duration,
-    clock: WorkerClock,
+    pub(crate) grace: Duration,
+    pub(crate) clock: WorkerClock,
 }
 
 impl ContainerExecutor {
-    pub(crate) fn new(
-        engine: EngineChoice,
-        outside: Arc<DetachedAttempts>,
-        supervision: Option<SupervisorManager>,
-        cluster: values::Receiver<String>,
-        grace: Duration,
-        clock: WorkerClock,
-    ) -> Self {
-        Self { engine, outside, supervision, cluster, grace, clock }
-    }
-
     /// Removes the container of an attempt whose end is recorded.
     pub(crate) async fn remove(&self, record: &AttemptRecord) -> Result<(), String> {
-        let engine = self.connect_engine().map_err(describe_engine_error)?;
-        engine.remove(&container_name(&record.cluster, &record.job)).await.map_err(describe_engine_error)
+        let engine = self.connect_engine().map_err(|e| e.to_string())?;
+        engine.remove(&container_name(&record.cluster, &record.job)).await.map_err(|e| e.to_string())
     }
 
     /// Connects to the engine that the worker's owner has chosen.
@@ -127,15 +115,18 @@ impl ContainerExecutor {
                 return Err(Outcome::detached());
             }
             if is_stopped || matches!(self.engine, EngineChoice::None) {
-                return Err(kill_failed_outcome(&describe_engine_error(problem)));
+                return Err(kill_failed_outcome(problem));
             }
         }
     }
 
-    async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
-        let Action::Container(action) = &job.action else {
-            return Outcome::failure(format!("not a container: {}", job.action.name()));
-        };
+    pub(super) async fn run(
+        &self,
+        job: &Job,
+        action: &ContainerAction,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
         if let Some(record) = self.outside.record(job.token) {
             return match self.wait_for_engine(stop).await {
                 Ok(engine) => self.supervise(&engine, &record, None, action, stop, output).await,
@@ -171,14 +162,14 @@ impl ContainerExecutor {
         let name = container_name(&record.cluster, &record.job);
         let supervision = self.supervision.as_ref();
         let watch =
-            supervision.and_then(|all| ContainerSupervision::new(&self.outside, all, record, (&engine.socket, &name)));
+            supervision.and_then(|all| ContainerSupervision::new(&self.outside, all, record, &engine.socket, &name));
         let watch = watch.as_ref();
         let run = async {
             // Whether the engine was asked to start the container, by this worker or the one before.
             let was_asked = AtomicBool::new(body.is_none());
             let found = async {
                 match &body {
-                    Some(body) => start(engine, (&name, body), &record.job, watch, &was_asked).await,
+                    Some(body) => start(engine, &name, body, &record.job, watch, &was_asked).await,
                     None => find_adopted_container(engine, &name, action, output).await,
                 }
             };
@@ -199,7 +190,7 @@ impl ContainerExecutor {
             if was_asked.load(Ordering::Relaxed)
                 && let Err(problem) = engine.remove(&name).await
             {
-                return kill_failed_outcome(&describe_engine_error(problem));
+                return kill_failed_outcome(problem);
             }
             outcome
         };
@@ -257,7 +248,7 @@ impl ContainerExecutor {
                 tracing::warn!(container = id, error = %e, "a container has no supervisor; trying again with the next heartbeat");
             }
             let attending = self.wait_for_exit(engine, job, &id, stop);
-            log.follow(engine.docker(), &id, output, attending).await
+            log.follow(&engine.docker, &id, output, attending).await
         } else {
             Ok((Some(state), false))
         };
@@ -266,7 +257,7 @@ impl ContainerExecutor {
             // The supervisor goes on.
             Err(outcome) => return outcome,
         };
-        log.copy_remaining(engine.docker(), &id, output).await;
+        log.copy_remaining(&engine.docker, &id, output).await;
         if let Some(watch) = watch {
             watch.release().await;
         }
@@ -336,7 +327,8 @@ impl ContainerExecutor {
 /// Creates and starts a container with this name and description, and returns its id and state.
 async fn start(
     engine: &Engine,
-    (name, body): (&str, &ContainerCreateBody),
+    name: &str,
+    body: &ContainerCreateBody,
     job: &Job,
     watch: Option<&ContainerSupervision<'_>>,
     was_asked: &AtomicBool,
@@ -349,12 +341,12 @@ async fn start(
         }
         was_asked.store(true, Ordering::Relaxed);
         let has_started = engine.start(&id).await;
-        if has_started.map_err(|problem| Outcome::failure(describe_engine_error(problem)))? {
+        if has_started.map_err(|problem| Outcome::failure(problem.to_string()))? {
             return Ok((id, State::Running));
         }
         // This also defeats a start that is still under way.
         let removed = engine.remove(&id).await;
-        removed.map_err(|problem| kill_failed_outcome(&describe_engine_error(problem)))?;
+        removed.map_err(kill_failed_outcome)?;
         if job.delivery == DeliveryGuarantee::AtMostOnce {
             return Err(Outcome::lost("the engine did not say whether the container has started"));
         }
@@ -374,17 +366,6 @@ async fn kill(engine: &Engine, id: &str) {
     let _ = timeout(KILL_TIMEOUT, killed).await;
 }
 
-impl Executor for ContainerExecutor {
-    fn execute<'a>(
-        &'a self,
-        job: &'a Job,
-        stop: &'a mut StopSignal,
-        output: &'a mut OutputWriter,
-    ) -> BoxFuture<'a, Outcome> {
-        self.run(job, stop, output).boxed()
-    }
-}
-
 /// Returns the sockets of the engines that this machine may have, in the order in which they are tried.
 pub(crate) fn default_engine_sockets() -> Vec<PathBuf> {
     let variable = |name: &str| std::env::var(name).ok();
@@ -398,24 +379,16 @@ fn container_name(cluster: &str, job: &Job) -> String {
     format!("sched-{cluster}-{}", format_token(job.token))
 }
 
-fn describe_engine_error(problem: EngineError) -> String {
-    match problem {
-        EngineError::Absent(reason) => reason.to_owned(),
-        EngineError::Refused(reason) => format!("the container engine refuses: {reason}"),
-        EngineError::Silent(reason) => format!("the container engine does not answer: {reason}"),
-    }
-}
-
 /// Returns the outcome when an engine has not created a container.
 fn not_started_outcome(problem: EngineError) -> Outcome {
     match &problem {
-        EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(describe_engine_error(problem)),
-        EngineError::Silent(_) => Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, describe_engine_error(problem)),
+        EngineError::Absent(_) | EngineError::Refused(_) => Outcome::failure(problem.to_string()),
+        EngineError::Silent(_) => Outcome::snooze(ENGINE_FAILURE_RETRY_DELAY_MS, problem.to_string()),
     }
 }
 
 /// Returns the outcome when a container may run beside a later attempt.
-fn kill_failed_outcome(why: &str) -> Outcome {
+fn kill_failed_outcome(why: impl std::fmt::Display) -> Outcome {
     Outcome::lost(format!("the container may still run, because it could not be killed: {why}"))
 }
 
@@ -430,9 +403,7 @@ async fn ensure_image(engine: &Engine, action: &ContainerAction) -> Result<(), O
         return Ok(());
     }
     let pulled = engine.pull(image).await;
-    pulled.map_err(|problem| {
-        Outcome::failure(format!("the image {image} cannot be pulled: {}", describe_engine_error(problem)))
-    })
+    pulled.map_err(|problem| Outcome::failure(format!("the image {image} cannot be pulled: {problem}")))
 }
 
 /// Finds the container that was started before the worker was restarted.
@@ -456,13 +427,12 @@ async fn find_adopted_container(
     match found {
         Some(found) if found.state != State::Created => {
             // The worker no longer knows the secrets, but the container does.
-            let value = |variable: &String| {
+            let values = found.env.iter().filter_map(|variable| {
                 let (name, value) = variable.split_once('=')?;
                 let prefix = &action.secret_env.get(name)?.prefix;
-                Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes().to_vec())
-            };
-            let values: Vec<Vec<u8>> = found.env.iter().filter_map(value).collect();
-            output.set_secret_mask(SecretRedactor::new(values.iter().map(Vec::as_slice)));
+                Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes())
+            });
+            output.set_secret_mask(SecretRedactor::new(values));
             // The log has it from the beginning.
             output.delete_previous_output().await;
             Ok((found.id, found.state))

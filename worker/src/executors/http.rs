@@ -5,15 +5,13 @@
 //!
 //! An address may hold secrets, in its path too: reasons name the host at most.
 
-use super::{Executor, Outcome, egress_client, format_timeout, on_behalf_of, secrets};
+use super::{Outcome, egress_client, format_timeout, on_behalf_of, secrets};
 use crate::WorkerClock;
 use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
 use flate2::read::{DeflateDecoder, MultiGzDecoder, ZlibDecoder};
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use reqwest::header::{
     ACCEPT_ENCODING, AUTHORIZATION, CONTENT_ENCODING, CONTENT_LENGTH, HeaderMap, HeaderName, HeaderValue, LOCATION,
     RETRY_AFTER,
@@ -21,7 +19,7 @@ use reqwest::header::{
 use reqwest::{Client, Method, Request, Response, StatusCode, Url};
 use sched_core::Timestamp;
 use sched_core::text::format_error_chain;
-use sched_proto::action::{Action, Header, HttpAction};
+use sched_proto::action::{Header, HttpAction};
 use sched_proto::pattern::compile_pattern;
 use std::io::{self, Read};
 use std::time::Duration;
@@ -68,30 +66,42 @@ impl HttpExecutor {
         }
     }
 
-    async fn send_request_and_read_response(&self, job: &Job, output: &mut OutputWriter) -> Outcome {
-        let Action::Http(action) = &job.action else {
-            return Outcome::failure(format!("not http: {}", job.action.name()));
-        };
-        let client = match egress_client(&job.rules.egress_rule()) {
-            Ok(client) => client,
-            Err(reason) => return Outcome::failure(reason),
-        };
-        let request = match build_request(&client, job, action, &self.idempotency_key(job)) {
-            Ok(request) => request,
-            Err(reason) => return Outcome::failure(reason),
-        };
+    pub(super) async fn run(
+        &self,
+        job: &Job,
+        action: &HttpAction,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
+        let limit = action.timeout_ms.map_or(TIMEOUT_DEFAULT, Duration::from_millis);
+        let exchange = on_behalf_of(&job.namespace, self.send_request_and_read_response(job, action, output));
+        tokio::select! {
+            done = tokio::time::timeout(limit, exchange) => match done {
+                Ok(outcome) => outcome.unwrap_or_else(Outcome::failure),
+                Err(_) => Outcome::failure(format!("no full answer within {}", format_timeout(limit))),
+            },
+            () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
+        }
+    }
+
+    async fn send_request_and_read_response(
+        &self,
+        job: &Job,
+        action: &HttpAction,
+        output: &mut OutputWriter,
+    ) -> Result<Outcome, String> {
+        let client = egress_client(&job.rules.egress_rule())?;
+        let request = build_request(&client, job, action, &self.idempotency_key(job))?;
         let host = format_host_and_port(request.url());
-        let mut response = match client.execute(request).await {
-            Ok(response) => response,
-            Err(e) => return Outcome::failure(format!("{host}: {}", format_error_chain(&e.without_url()))),
-        };
+        let mut response =
+            client.execute(request).await.map_err(|e| format!("{host}: {}", format_error_chain(&e.without_url())))?;
         let status = response.status();
         let now = self.clock.wall_clock_time();
         let outcome = outcome_from_response(job, &response, &action.success_statuses, now);
         output.keep_head_for_report();
         let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
         let body = read_body(job, &mut response, output, action.expect.is_some() || action.keep_result).await;
-        match body {
+        let outcome = match body {
             // The verdict stands by the status; only a success needs its whole answer to be one.
             _ if outcome.verdict != Outcome::success().verdict => outcome,
             Err(problem) => Outcome::failure(problem),
@@ -109,41 +119,13 @@ impl HttpExecutor {
                 judged.unwrap_or_else(Outcome::stopped)
             }
             Ok(body) => success(action, body),
-        }
-        .with_code(i32::from(status.as_u16()))
+        };
+        Ok(outcome.with_code(i32::from(status.as_u16())))
     }
 }
 
 fn success(action: &HttpAction, body: Vec<u8>) -> Outcome {
     Outcome { result: if action.keep_result { body } else { Vec::new() }, ..Outcome::success() }
-}
-
-impl Executor for HttpExecutor {
-    fn execute<'a>(
-        &'a self,
-        job: &'a Job,
-        stop: &'a mut StopSignal,
-        output: &'a mut OutputWriter,
-    ) -> BoxFuture<'a, Outcome> {
-        async move {
-            let limit = request_timeout(&job.action);
-            let exchange = on_behalf_of(&job.namespace, self.send_request_and_read_response(job, output));
-            tokio::select! {
-                done = tokio::time::timeout(limit, exchange) => done.unwrap_or_else(|_| {
-                    Outcome::failure(format!("no full answer within {}", format_timeout(limit)))
-                }),
-                () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
-            }
-        }
-        .boxed()
-    }
-}
-
-fn request_timeout(action: &Action) -> Duration {
-    match action {
-        Action::Http(HttpAction { timeout_ms: Some(ms), .. }) => Duration::from_millis(*ms),
-        _ => TIMEOUT_DEFAULT,
-    }
 }
 
 /// Returns what a reason may say of an address.

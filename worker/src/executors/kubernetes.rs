@@ -9,23 +9,21 @@ mod log;
 mod pod;
 mod template;
 
-use super::{Executor, Outcome, format_timeout, wait_for_cluster_id};
+use super::{Outcome, format_timeout, wait_for_cluster_id};
 use crate::config::OwnerRules;
 use crate::output::OutputWriter;
 use crate::stop::{StopCause, StopSignal, StopUrgency};
 use crate::wire::Job;
-use api::{Api, ApiError, Connection};
-use futures::FutureExt;
-use futures::future::BoxFuture;
+use api::{Api, ApiError};
 use log::PodLogCopier;
 use pod::WaitReason;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::{AttemptToken, RunId};
-use sched_proto::action::{Action, KubernetesAction};
+use sched_proto::action::KubernetesAction;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep};
 
 /// Pause between two looks at a Job.
@@ -56,13 +54,14 @@ pub struct KubernetesExecutor {
     rules: OwnerRules,
     /// The cluster's id, once it is known.
     cluster: watch::Receiver<String>,
-    connection: Connection,
+    /// Connected when it is first needed.
+    client: OnceCell<kube::Client>,
     waits: watch::Sender<PodWaitReasons>,
 }
 
 impl KubernetesExecutor {
     pub(crate) fn new(rules: OwnerRules, cluster: watch::Receiver<String>) -> Self {
-        Self { rules, cluster, connection: Connection::default(), waits: watch::Sender::default() }
+        Self { rules, cluster, client: OnceCell::new(), waits: watch::Sender::default() }
     }
 
     /// Returns a watch of the attempts that have waited for their pod. The worker reports it as their progress.
@@ -70,11 +69,14 @@ impl KubernetesExecutor {
         self.waits.subscribe()
     }
 
-    async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
-        let Action::Kubernetes(KubernetesAction { job: template }) = &job.action else {
-            return Outcome::failure(format!("not a Job: {}", job.action.name()));
-        };
-        let template: Value = serde_json::from_slice(template).unwrap_or_default();
+    pub(super) async fn run(
+        &self,
+        job: &Job,
+        action: &KubernetesAction,
+        stop: &mut StopSignal,
+        output: &mut OutputWriter,
+    ) -> Outcome {
+        let template: Value = serde_json::from_slice(&action.job).unwrap_or_default();
         let begun = tokio::select! {
             begun = self.find_or_create_job(job, &template) => begun,
             () = stop.wait_for_urgency(StopUrgency::Terminate) => return self.handle_stop(job, &template, stop).await,
@@ -113,14 +115,14 @@ impl KubernetesExecutor {
         if self.rules.kubernetes.as_ref().is_some_and(|names| names.names().is_some_and(|names| names.is_empty())) {
             return Err("this worker runs no Jobs; start it with --kubernetes NAMESPACE".to_owned());
         }
-        let client = self.connection.client().await?;
+        let client = self.client.get_or_try_init(api::connect).await?;
         let namespace = named.unwrap_or(client.default_namespace()).to_owned();
         if !self.rules.allows_jobs_in(&namespace) {
             return Err(format!(
                 "the owner of this worker does not allow Jobs in the namespace {namespace:?} of Kubernetes (--kubernetes)"
             ));
         }
-        Ok(Api::new(client.clone(), namespace))
+        Ok(Api { client: client.clone(), namespace })
     }
 
     /// Finds the Job of this try, or creates it.
@@ -149,7 +151,7 @@ impl KubernetesExecutor {
                         "the Job {name} of an earlier attempt is not there"
                     )));
                 }
-                Err(ApiError::Refused(reason)) => return Err(Outcome::failure(ApiError::Refused(reason).describe())),
+                Err(problem @ ApiError::Refused(_)) => return Err(Outcome::failure(problem.describe())),
                 Err(problem) if Instant::now() >= give_up => {
                     return Err(Outcome::snooze(API_TIMEOUT_RETRY_DELAY_MS, problem.describe()));
                 }
@@ -230,17 +232,6 @@ impl KubernetesExecutor {
     }
 }
 
-impl Executor for KubernetesExecutor {
-    fn execute<'a>(
-        &'a self,
-        job: &'a Job,
-        stop: &'a mut StopSignal,
-        output: &'a mut OutputWriter,
-    ) -> BoxFuture<'a, Outcome> {
-        self.run(job, stop, output).boxed()
-    }
-}
-
 /// Deletes a Job, and returns `outcome` once it is gone with its pods.
 async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
     let give_up = Instant::now() + DELETE_TIMEOUT;
@@ -276,24 +267,21 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     let of_main = pod::container_state(pod, pod::main_container(pod))["terminated"]["exitCode"].as_i64();
     let code = failed.as_ref().map(|failed| failed.code);
     let code = code.or(of_main.and_then(|code| i32::try_from(code).ok()));
-    let with_code = |outcome: Outcome| match code {
-        Some(code) => outcome.with_code(code),
-        None => outcome,
-    };
     if end["type"] == "Complete" {
-        return with_code(Outcome::success());
+        return Outcome::success().with_code(code);
     }
     let is_late = [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
     // Otherwise, it is a limit of the template.
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
-        return with_code(Outcome::stopped_with_cause(StopCause::TimeLimit(limit)));
+        return Outcome::stopped_with_cause(StopCause::TimeLimit(limit)).with_code(code);
     }
     // The pod says more than the Job, whose limit of retries is not the user's.
     let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
-    with_code(Outcome::failure(reason.unwrap_or_else(|| match end["reason"] == "BackoffLimitExceeded" {
+    Outcome::failure(reason.unwrap_or_else(|| match end["reason"] == "BackoffLimitExceeded" {
         true => "its pod was deleted or evicted".to_owned(),
         false => pod::format_reason(end),
-    })))
+    }))
+    .with_code(code)
 }
 
 #[cfg(test)]

@@ -6,13 +6,11 @@
 //! A relay answers for each recipient, and the others get the mail even if it refuses one. The run has then failed, or tries again
 //! later, and names who did not get it. Its result lists who has the mail, and the next attempt leaves them out.
 
-use super::{Executor, Outcome, format_timeout};
+use super::{Outcome, format_timeout};
 use crate::WorkerClock;
 use crate::output::OutputWriter;
 use crate::stop::{StopSignal, StopUrgency};
 use crate::wire::Job;
-use futures::FutureExt;
-use futures::future::BoxFuture;
 use lettre::Address;
 use lettre::address::Envelope;
 use lettre::message::header::{ContentType, HeaderName, HeaderValue};
@@ -29,7 +27,6 @@ use sched_core::run::Verdict;
 use sched_core::text::format_error_chain;
 use sched_proto::action::{Action, MailAction};
 use serde::{Deserialize, Serialize};
-use std::fmt;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -91,12 +88,6 @@ pub struct MailOptions {
     pub cluster: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
-impl fmt::Debug for MailOptions {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("MailOptions").field("relay", &self.relay).field("from", &self.from).finish_non_exhaustive()
-    }
-}
-
 impl Default for MailOptions {
     fn default() -> Self {
         Self { relay: None, from: None, timeout: TIMEOUT_DEFAULT, cluster: Arc::new(String::new) }
@@ -115,15 +106,30 @@ impl MailExecutor {
         Self { options, clock }
     }
 
+    pub(super) async fn run(&self, job: &Job, stop: &mut StopSignal, output: &mut OutputWriter) -> Outcome {
+        let limit = self.options.timeout;
+        let mut delivered = DeliveredRecipients::decode(&job.last_result);
+        let mut outcome = tokio::select! {
+            done = tokio::time::timeout(limit, self.send(job, &mut delivered, output)) => done.unwrap_or_else(|_| {
+                Outcome::failure(format!(
+                    "the relay did not answer within {}; the mail may be on its way all the same",
+                    format_timeout(limit)
+                ))
+            }),
+            () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
+        };
+        if outcome.verdict != Some(Verdict::Success) {
+            outcome.result = DeliveredRecipients { delivered }.encode();
+        }
+        outcome
+    }
+
     async fn send(&self, job: &Job, delivered: &mut Vec<String>, output: &mut OutputWriter) -> Outcome {
         let id = self.message_id_for_run(job.run);
         match self.deliver(&job.action, &id, delivered).await {
             Ok((code, answer)) => {
                 output.write(format!("{id} {answer}\n").as_bytes()).await;
-                match code {
-                    Some(code) => Outcome::success().with_code(code),
-                    None => Outcome::success(),
-                }
+                Outcome::success().with_code(code)
             }
             Err(outcome) => outcome,
         }
@@ -195,34 +201,6 @@ impl MailExecutor {
         message
             .body(text.replace("\r\n", "\n").replace('\r', "\n"))
             .map_err(|e| format!("no mail can be made of it: {}", format_error_chain(&e)))
-    }
-}
-
-impl Executor for MailExecutor {
-    fn execute<'a>(
-        &'a self,
-        job: &'a Job,
-        stop: &'a mut StopSignal,
-        output: &'a mut OutputWriter,
-    ) -> BoxFuture<'a, Outcome> {
-        async move {
-            let limit = self.options.timeout;
-            let mut delivered = DeliveredRecipients::decode(&job.last_result);
-            let mut outcome = tokio::select! {
-                done = tokio::time::timeout(limit, self.send(job, &mut delivered, output)) => done.unwrap_or_else(|_| {
-                    Outcome::failure(format!(
-                        "the relay did not answer within {}; the mail may be on its way all the same",
-                        format_timeout(limit)
-                    ))
-                }),
-                () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
-            };
-            if outcome.verdict != Some(Verdict::Success) {
-                outcome.result = DeliveredRecipients { delivered }.encode();
-            }
-            outcome
-        }
-        .boxed()
     }
 }
 
@@ -384,10 +362,7 @@ fn undelivered_outcome(relay: &Relay, what: &str, errors: &[&smtp::Error]) -> Ou
     } else {
         Outcome::failure(reason)
     };
-    match errors.iter().filter_map(|error| error.status()).map(u16::from).max() {
-        Some(code) => outcome.with_code(code.into()),
-        None => outcome,
-    }
+    outcome.with_code(errors.iter().filter_map(|error| error.status()).map(u16::from).max().map(i32::from))
 }
 
 #[cfg(test)]

@@ -21,11 +21,11 @@ pub(crate) use kubernetes::PodWaitReasons;
 pub use kubernetes::api::{Api as KubernetesApi, ApiError as KubernetesError};
 pub(crate) use mail::read_certificates;
 pub use mail::{MailExecutor, MailOptions, Relay, SmtpTls, TIMEOUT_DEFAULT as MAIL_TIMEOUT_DEFAULT, message_id};
-pub use sample::SampleExecutor;
 
 use super::output::OutputWriter;
 use super::stop::{StopCause, StopSignal};
 use super::wire::Job;
+use futures::FutureExt;
 use futures::future::BoxFuture;
 use sched_core::Timestamp;
 use sched_core::run::{ResourceUsage, Verdict};
@@ -39,7 +39,7 @@ use tokio::sync::watch;
 const NOT_STARTED_SNOOZE_MS: u64 = 1_000;
 
 /// How an execution ended.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
     /// What the executor answers; absent when it ended because it was told to.
     pub verdict: Option<Verdict>,
@@ -58,47 +58,39 @@ pub struct Outcome {
 }
 
 impl Outcome {
-    fn new(verdict: Option<Verdict>) -> Self {
-        Self {
-            verdict,
-            exit_code: None,
-            usage: None,
-            cause: None,
-            result: Vec::new(),
-            ended_at: None,
-            is_detached: false,
-        }
+    fn new(verdict: Verdict) -> Self {
+        Self { verdict: Some(verdict), ..Self::default() }
     }
 
     /// It succeeded.
     pub fn success() -> Self {
-        Self::new(Some(Verdict::Success))
+        Self::new(Verdict::Success)
     }
 
     /// It failed.
     pub fn failure(reason: impl Into<String>) -> Self {
-        Self::new(Some(Verdict::Failure { reason: reason.into() }))
+        Self::new(Verdict::Failure { reason: reason.into() })
     }
 
     /// It asks to be tried again after a delay.
     pub fn snooze(delay_ms: u64, reason: impl Into<String>) -> Self {
         let reason = reason.into();
-        Self::new(Some(Verdict::Snooze { delay_ms, reason }))
+        Self::new(Verdict::Snooze { delay_ms, reason })
     }
 
     /// It is unknown how it ended, or whether it has.
     pub fn lost(reason: impl Into<String>) -> Self {
-        Self::new(Some(Verdict::Lost { reason: reason.into() }))
+        Self::new(Verdict::Lost { reason: reason.into() })
     }
 
     /// The same, and no other worker can find it out.
     pub fn permanently_unknown(reason: impl Into<String>) -> Self {
-        Self::new(Some(Verdict::Unknown { reason: reason.into() }))
+        Self::new(Verdict::Unknown { reason: reason.into() })
     }
 
     /// It ended because it was told to.
     pub fn stopped() -> Self {
-        Self::new(None)
+        Self::default()
     }
 
     /// It was told to end before anything had started. If that is no fault of the run, it may start elsewhere, even with at-most-once
@@ -122,9 +114,8 @@ impl Outcome {
 
     /// The same with an exit code.
     #[must_use]
-    pub fn with_code(mut self, code: i32) -> Self {
-        self.exit_code = Some(code);
-        self
+    pub fn with_code(self, code: impl Into<Option<i32>>) -> Self {
+        Self { exit_code: code.into(), ..self }
     }
 }
 
@@ -148,8 +139,6 @@ pub struct Executors {
     pub command: CommandExecutor,
     /// HTTP requests.
     pub http: HttpExecutor,
-    /// Sleeps, for demos and tests.
-    pub sample: SampleExecutor,
     /// Mails.
     pub mail: MailExecutor,
     /// Containers.
@@ -160,19 +149,26 @@ pub struct Executors {
     pub node: Option<NodeQueueExecutor>,
 }
 
-impl Executors {
-    /// Returns the executor of an action.
-    pub fn for_action(&self, action: &Action) -> &dyn Executor {
-        match action {
-            Action::Command(_) => &self.command,
-            Action::Http(_) => &self.http,
-            Action::Sample(_) => &self.sample,
-            Action::Mail(_) => &self.mail,
-            Action::Container(_) => &self.container,
-            Action::Kubernetes(_) => &self.kubernetes,
+impl Executor for Executors {
+    fn execute<'a>(
+        &'a self,
+        job: &'a Job,
+        stop: &'a mut StopSignal,
+        output: &'a mut OutputWriter,
+    ) -> BoxFuture<'a, Outcome> {
+        match &job.action {
+            Action::Command(action) => self.command.run(job, action, stop, output).boxed(),
+            Action::Http(action) => self.http.run(job, action, stop, output).boxed(),
+            Action::Sample(action) => sample::run(action, stop).boxed(),
+            Action::Mail(_) => self.mail.run(job, stop, output).boxed(),
+            Action::Container(action) => self.container.run(job, action, stop, output).boxed(),
+            Action::Kubernetes(action) => self.kubernetes.run(job, action, stop, output).boxed(),
             Action::Worker(_) => match &self.node {
-                Some(node) => &*node.0,
-                None => &RemoteOnlyExecutor,
+                Some(node) => node.0.execute(job, stop, output),
+                None => {
+                    let reason = "this worker serves no queue: a run of a queue is for a remote worker";
+                    async move { Outcome::failure(reason) }.boxed()
+                }
             },
         }
     }
@@ -181,22 +177,6 @@ impl Executors {
 /// Executes the tasks of the queue [`NODE_QUEUE`](sched_core::session::NODE_QUEUE).
 #[derive(Clone)]
 pub struct NodeQueueExecutor(pub Arc<dyn Executor>);
-
-impl std::fmt::Debug for NodeQueueExecutor {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("NodeTasks")
-    }
-}
-
-/// Stands for what only a remote worker can do. No leader gives such a run to a node's own worker.
-struct RemoteOnlyExecutor;
-
-impl Executor for RemoteOnlyExecutor {
-    fn execute<'a>(&'a self, _: &'a Job, _: &'a mut StopSignal, _: &'a mut OutputWriter) -> BoxFuture<'a, Outcome> {
-        let reason = "this worker serves no queue: a run of a queue is for a remote worker";
-        Box::pin(async move { Outcome::failure(reason) })
-    }
-}
 
 /// Returns the id of the cluster once it is known, or the outcome of a run whose worker ends first.
 async fn wait_for_cluster_id(cluster: &watch::Receiver<String>) -> Result<String, Outcome> {

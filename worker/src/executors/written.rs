@@ -1,5 +1,8 @@
 //! Logs that are read again from their beginning: what is written already is skipped.
 
+use crate::output::OutputWriter;
+use tokio::sync::mpsc::{self, Sender};
+
 /// Standard output and errors.
 pub(super) const OUTPUT_STREAM_COUNT: usize = 2;
 
@@ -23,6 +26,37 @@ impl WrittenOffsets {
         self.0[stream] += new.len() as u64;
         new
     }
+}
+
+/// Writes the parts that `read` sends, until it has ended. Reading and writing are separate futures, because only a read may be cancelled:
+/// after a cancelled write, nobody would know how much of the part is in the output.
+pub(super) async fn copy_log<F: Future>(
+    output: &mut OutputWriter,
+    read: impl FnOnce(Sender<Vec<u8>>) -> F,
+) -> F::Output {
+    let (sender, mut parts) = mpsc::channel(1);
+    let reading = read(sender);
+    let writing = async {
+        while let Some(part) = parts.recv().await {
+            output.write(&part).await;
+        }
+    };
+    tokio::join!(reading, writing).0
+}
+
+/// Like [`copy_log`], for a reader that never ends. Cancels the reader when `end` completes, and returns the result of `end`.
+pub(super) async fn copy_log_until<T, F: Future<Output = T>>(
+    output: &mut OutputWriter,
+    end: impl Future<Output = T>,
+    follow: impl FnOnce(Sender<Vec<u8>>) -> F,
+) -> T {
+    copy_log(output, |parts| async move {
+        tokio::select! {
+            ended = end => ended,
+            never = follow(parts) => never,
+        }
+    })
+    .await
 }
 
 #[cfg(test)]

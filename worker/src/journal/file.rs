@@ -119,7 +119,8 @@ impl JournalFile {
     /// Writes the file anew, without what is recorded. The chain goes on where it is.
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
         let (file, bytes) = write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
-        (self.file, self.bytes) = (file, bytes);
+        self.file = file;
+        self.bytes = bytes;
         self.rewrite_at = REWRITE_THRESHOLD_BYTES.max(2 * bytes);
         Ok(())
     }

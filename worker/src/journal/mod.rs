@@ -32,6 +32,8 @@ use writer::{Writer, WriterCommand};
 /// Makes what was written to a file durable. Tests let it fail.
 pub(crate) type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marker::Sync>;
 
+/// How long records without a waiting caller may wait for others to share a sync with.
+const SYNC_BATCH_DELAY: Duration = Duration::from_secs(1);
 const LOCK_FILE: &str = "journal.lock";
 /// For another process to let go of the journal: one that is being stopped.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
@@ -134,9 +136,9 @@ impl Journal {
 
     /// Hands a record to the thread that writes.
     pub(crate) fn write(&self, record: Record) {
-        let order = WriterCommand::Write(record);
-        let patience = order.max_delay();
-        self.writer.submit(order, patience);
+        // The next Hello needs the opening.
+        let is_awaited = record.awaited_record().is_some() || matches!(record, Record::Opening { .. });
+        self.write_within(record, if is_awaited { Duration::ZERO } else { SYNC_BATCH_DELAY });
     }
 
     /// Like [`write`](Self::write), but the record waits for the next sync, or for `patience`.

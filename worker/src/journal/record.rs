@@ -64,12 +64,7 @@ impl Block {
         let envelope = codec::encode(Kind::JournalBlock, self);
         // A block ends with the first record that fills it, far below 4 GiB.
         let length = u32::try_from(envelope.len()).unwrap_or(u32::MAX);
-        let mut bytes = Vec::with_capacity(HEADER_BYTES + envelope.len());
-        bytes.extend_from_slice(&MAGIC);
-        bytes.extend_from_slice(&length.to_le_bytes());
-        bytes.extend_from_slice(&(!length).to_le_bytes());
-        bytes.extend_from_slice(&envelope);
-        bytes
+        [&MAGIC[..], &length.to_le_bytes(), &(!length).to_le_bytes(), &envelope].concat()
     }
 
     /// Reads the block at the beginning of `bytes`, and how long it is.
@@ -91,9 +86,7 @@ impl Block {
 
 /// Returns the hash over a chain that a record is added to.
 fn chain_hash(head: [u8; 16], record: &Record) -> [u8; 16] {
-    let mut hash = Sha256::new();
-    hash.update(head);
-    hash.update(codec::encode(Kind::JournalBlock, record));
+    let hash = Sha256::new().chain_update(head).chain_update(codec::encode(Kind::JournalBlock, record));
     let mut short = [0; 16];
     short.copy_from_slice(&hash.finalize()[..16]);
     short

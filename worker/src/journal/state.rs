@@ -1,6 +1,5 @@
 //! What the records of a journal amount to.
 
-use super::record::estimate_record_bytes;
 use sched_core::limits::SESSION_OPENINGS_MAX;
 use sched_core::{AttemptToken, Timestamp};
 use sched_engine::{Record, RecoveredState};
@@ -20,8 +19,6 @@ pub struct JournalState {
     pub forgotten: Option<AttemptToken>,
     /// Numbers of openings: the last that was answered, and those after it.
     pub openings: Vec<u64>,
-    /// About how many bytes `open` takes.
-    pub(super) bytes: usize,
 }
 
 impl JournalState {
@@ -29,13 +26,10 @@ impl JournalState {
     pub fn apply(&mut self, record: &Record) {
         match record {
             Record::Started { token, .. } | Record::Ended { token, .. } | Record::Refused { token, .. } => {
-                self.bytes += estimate_record_bytes(record);
-                let old = self.open.insert(*token, record.clone());
-                self.bytes -= old.as_ref().map_or(0, estimate_record_bytes);
+                self.open.insert(*token, record.clone());
             }
             Record::Recorded { token } => {
-                let old = self.open.remove(token);
-                self.bytes -= old.as_ref().map_or(0, estimate_record_bytes);
+                self.open.remove(token);
                 self.settled.insert(*token);
                 if self.settled.len() > COMPLETED_TOKENS_MAX {
                     self.forgotten = self.forgotten.max(self.settled.pop_first());

@@ -9,28 +9,10 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::UnboundedSender;
 
-/// How long records without a waiting caller may wait for others to share a sync with.
-const SYNC_BATCH_DELAY: Duration = Duration::from_secs(1);
-
 /// What the thread is to do.
 pub(super) enum WriterCommand {
     Write(Record),
     Renew,
-}
-
-impl WriterCommand {
-    /// Returns how long it may wait for others to share a sync with.
-    pub(super) fn max_delay(&self) -> Duration {
-        match self {
-            // The next Hello needs the opening.
-            WriterCommand::Write(record)
-                if record.awaited_record().is_none() && !matches!(record, Record::Opening { .. }) =>
-            {
-                SYNC_BATCH_DELAY
-            }
-            WriterCommand::Write(_) | WriterCommand::Renew => Duration::ZERO,
-        }
-    }
 }
 
 #[derive(Default)]
@@ -94,8 +76,7 @@ impl Writer {
                 }
             }
             Writer::Inline(scribe) => {
-                let mut scribe = scribe.lock();
-                if let Some(scribe) = scribe.as_mut() {
+                if let Some(scribe) = scribe.lock().as_mut() {
                     scribe.execute(vec![order]);
                 }
             }
@@ -179,8 +160,7 @@ impl FileWriter {
                 // The worker opens its session under this number.
                 self.append(vec![Record::Opening { number: rand::random() }]);
                 if let Some(file) = &self.file {
-                    let renewed = Event::Renewed(file.state());
-                    self.notify(renewed);
+                    self.notify(Event::Renewed(file.state()));
                 }
             }
             Err(e) => self.fail(&e),

@@ -92,8 +92,10 @@ pub(super) fn count_line_ends(bytes: &[u8]) -> u64 {
 /// The marks are missing or damaged.
 pub(super) fn locate(
     marks: &Path,
-    (output, start): (&File, u64),
-    (from, to): (u64, u64),
+    output: &File,
+    start: u64,
+    from: u64,
+    to: u64,
 ) -> io::Result<(u64, Vec<OutputTime>)> {
     let marks = match File::open(marks) {
         Ok(file) if file.metadata()?.len() > 0 => read_range(&file, from, to)?,
@@ -151,7 +153,7 @@ mod tests {
             writer.write_if_due(mark).await.unwrap();
         }
         let output = File::open(output).unwrap();
-        let at = |from| locate(&marks, (&output, 0), (from, 8)).ok().map(|(line, times)| (line, times[0].unix_ms));
+        let at = |from| locate(&marks, &output, 0, from, 8).ok().map(|(line, times)| (line, times[0].unix_ms));
         let expected = [(1, Some(5000)), (2, Some(5000)), (3, Some(9000)), (4, None)];
         assert_eq!([0, 3, 4, 7].map(at), expected.map(Some));
         std::fs::write(&marks, [0xff; 50]).unwrap();

@@ -17,7 +17,7 @@ mod read;
 mod store;
 mod writer;
 
-pub use read::{OutputChunk, ReadError};
+pub use read::ReadError;
 pub(crate) use sched_supervisor::SecretRedactor;
 pub use store::OutputStore;
 pub use writer::OutputWriter;

@@ -1,32 +1,10 @@
 //! Reads a piece of an attempt's output, from the files.
 
 use super::{OutputId, marks};
-use bytes::Bytes;
-use sched_proto::v1::OutputTime;
+use sched_proto::worker::OutputChunk;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
-
-/// A piece of output.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct OutputChunk {
-    /// Of which attempt.
-    pub attempt: u32,
-    /// Where it begins; later than asked when the bytes between were dropped.
-    pub offset: u64,
-    /// The bytes.
-    pub data: Bytes,
-    /// Where to read on.
-    pub next_offset: u64,
-    /// The attempt has ended and nothing follows.
-    pub end: bool,
-    /// Bytes written so far, dropped ones included; 0 if unknown.
-    pub size: u64,
-    /// Number of the line in which it begins, from 1; 0 if unknown.
-    pub line: u64,
-    /// When it was written.
-    pub times: Vec<OutputTime>,
-}
 
 /// Why there is no piece.
 #[derive(Debug, thiserror::Error)]
@@ -58,18 +36,6 @@ fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)
     Ok(files)
 }
 
-/// What was read.
-#[derive(Default)]
-pub(super) struct FileChunk {
-    pub(super) from: u64,
-    pub(super) data: Vec<u8>,
-    /// Nothing on disk follows.
-    pub(super) last: bool,
-    pub(super) size: u64,
-    pub(super) line: u64,
-    pub(super) times: Vec<OutputTime>,
-}
-
 /// Reads up to `limit` bytes from `offset`, not past `len` (of an attempt under way) and not across a gap. `None` means that nothing
 /// is left from there on.
 ///
@@ -80,7 +46,7 @@ pub(super) fn read(
     offset: u64,
     limit: usize,
     len: Option<u64>,
-) -> io::Result<Option<FileChunk>> {
+) -> io::Result<Option<OutputChunk>> {
     let mut files = list_output_files(root, id)?.into_iter().peekable();
     while let Some((start, path)) = files.next() {
         let mut file = match File::open(&path) {
@@ -99,12 +65,20 @@ pub(super) fn read(
         let mut data = Vec::with_capacity(usize::try_from(take).unwrap_or(0));
         // Output without its marks is still worth reading.
         let (line, times) =
-            marks::locate(&id.marks_path(root, start), (&file, start), (from, from + take)).unwrap_or_default();
+            marks::locate(&id.marks_path(root, start), &file, start, from, from + take).unwrap_or_default();
         file.take(take).read_to_end(&mut data)?;
         let last = from + take == end && files.peek().is_none();
         let newest_end = files.next_back().and_then(|(start, path)| Some(start + path.metadata().ok()?.len()));
         let size = len.or(newest_end).unwrap_or(end);
-        return Ok(Some(FileChunk { from, data, last, size, line, times }));
+        return Ok(Some(OutputChunk {
+            offset: from,
+            data: data.into(),
+            end: last,
+            size,
+            line,
+            times,
+            ..OutputChunk::default()
+        }));
     }
     Ok(None)
 }

@@ -1,21 +1,21 @@
 //! All output of a worker: what is being written, what is kept, what has to go.
 
 use super::index::{Index, scan};
-use super::read::{self, OutputChunk, ReadError};
+use super::read::{self, ReadError};
 use super::writer::Progress;
 use super::{OutputId, OutputLimits};
 use crate::WorkerClock;
-use bytes::Bytes;
 use parking_lot::Mutex;
 use sched_core::{RunId, Timestamp};
+use sched_proto::worker::OutputChunk;
 use std::collections::BTreeMap;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, timeout, timeout_at};
+use tokio::time::timeout;
 
 /// Most bytes of one piece.
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
@@ -29,11 +29,11 @@ const PRUNE_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Dura
 /// All output of a worker.
 #[derive(Debug)]
 pub struct OutputStore {
-    root: PathBuf,
-    limits: OutputLimits,
+    pub(super) root: PathBuf,
+    pub(super) limits: OutputLimits,
     /// Never held across an await.
     state: Mutex<State>,
-    clock: WorkerClock,
+    pub(super) clock: WorkerClock,
     /// What is kept has grown, or the store is gone.
     grown: Arc<Notify>,
     /// The files of an earlier life are in the index.
@@ -67,18 +67,6 @@ impl OutputStore {
         // Ends by itself once the store is dropped.
         tokio::spawn(run_pruner(Arc::downgrade(&store)));
         Ok(store)
-    }
-
-    pub(super) fn root(&self) -> &Path {
-        &self.root
-    }
-
-    pub(super) fn now(&self) -> Timestamp {
-        self.clock.wall_clock_time()
-    }
-
-    pub(super) fn limits(&self) -> &OutputLimits {
-        &self.limits
     }
 
     pub(super) fn on_attempt_started(&self, id: OutputId, progress: watch::Receiver<Progress>) {
@@ -131,33 +119,25 @@ impl OutputStore {
             return Err(ReadError::NotFound);
         }
         // Without anything: not yet written, or nothing left.
-        let found = found.unwrap_or(read::FileChunk { from: offset, last: true, ..Default::default() });
+        let found = found.unwrap_or(OutputChunk { offset, end: true, ..OutputChunk::default() });
         Ok(OutputChunk {
-            attempt: id.attempt,
-            offset: found.from,
-            next_offset: found.from + found.data.len() as u64,
-            data: Bytes::from(found.data),
-            end: found.last && len.is_none(),
-            size: found.size,
-            line: found.line,
-            times: found.times,
+            attempt_number: id.attempt,
+            next_offset: found.offset + found.data.len() as u64,
+            end: found.end && len.is_none(),
+            ..found
         })
     }
 
     /// Finds an attempt's output, and its progress while it is under way.
     fn find(&self, run: RunId, attempt: u32) -> Option<(OutputId, Option<watch::Receiver<Progress>>)> {
         let state = self.state.lock();
-        let range = match attempt {
-            0 => OutputId { run, attempt: 0 }..=OutputId { run, attempt: u32::MAX },
-            attempt => OutputId { run, attempt }..=OutputId { run, attempt },
-        };
-        let live = state.live.range(range).next_back().map(|(id, live)| (*id, Some(live.clone())));
-        let kept = match attempt {
-            0 => state.kept.newest(run),
-            attempt => Some(OutputId { run, attempt }).filter(|id| state.kept.contains(*id)),
-        };
-        // The newest of both; one that is under way is in `live` alone.
-        live.into_iter().chain(kept.map(|id| (id, None))).max_by_key(|(id, _)| *id)
+        let mut id = OutputId { run, attempt };
+        if attempt == 0 {
+            let newest_live = state.live.range(id..=OutputId { run, attempt: u32::MAX }).next_back();
+            id = newest_live.map(|(id, _)| *id).max(state.kept.newest(run))?;
+        }
+        let live = state.live.get(&id).cloned();
+        (live.is_some() || state.kept.contains(id)).then_some((id, live))
     }
 
     /// Adds what an earlier life left. What has begun anew meanwhile is newer.
@@ -215,27 +195,14 @@ impl Drop for OutputStore {
 
 /// Waits until there is something at `offset`, the attempt has ended, or the time is over.
 async fn wait_for_output(mut live: watch::Receiver<Progress>, offset: u64, wait: Duration) -> Progress {
-    let deadline = Instant::now() + wait;
-    loop {
-        let progress = *live.borrow_and_update();
-        if progress.ended || progress.len > offset {
-            return progress;
-        }
-        match timeout_at(deadline, live.changed()).await {
-            Ok(Ok(())) => {}
-            // Dropped without a word cannot happen, and would be an end.
-            Ok(Err(_)) => {
-                return Progress { ended: true, ..progress };
-            }
-            Err(_) => return progress,
-        }
-    }
+    let has_news = live.wait_for(|progress| progress.ended || progress.len > offset);
+    // A writer always announces its end. Should one disappear without doing so, that counts as the end too.
+    let is_gone = matches!(timeout(wait, has_news).await, Ok(Err(_)));
+    let progress = *live.borrow();
+    Progress { ended: progress.ended || is_gone, ..progress }
 }
 
 async fn run_pruner(weak: Weak<OutputStore>) {
-    let Some(grown) = weak.upgrade().map(|store| store.grown.clone()) else {
-        return;
-    };
     if let Some(store) = weak.upgrade() {
         let root = store.root.clone();
         match spawn_blocking(move || scan(&root)).await {
@@ -250,6 +217,7 @@ async fn run_pruner(weak: Weak<OutputStore>) {
     while let Some(store) = weak.upgrade() {
         store.prune().await;
         let wait = store.time_to_next_prune();
+        let grown = store.grown.clone();
         drop(store);
         let _ = timeout(wait, grown.notified()).await;
     }

@@ -2,7 +2,7 @@
 
 use super::marks::{MARK_DISTANCE_BYTES, Mark, MarkWriter, count_line_ends};
 use super::store::OutputStore;
-use super::{OutputId, OutputLimits, SecretRedactor};
+use super::{OutputId, SecretRedactor};
 use sched_core::RunId;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use std::collections::VecDeque;
@@ -91,7 +91,7 @@ impl OutputWriter {
     pub(crate) async fn delete_previous_output(&mut self) {
         self.is_replaying = true;
         let (store, id) = (self.store.clone(), self.id);
-        let deleted = tokio::task::spawn_blocking(move || super::read::delete(store.root(), id)).await;
+        let deleted = tokio::task::spawn_blocking(move || super::read::delete(&store.root, id)).await;
         if let Ok(Err(e)) = deleted {
             tracing::warn!(run = %id.run, attempt = id.attempt, error = %e, "the earlier output of an attempt cannot be deleted");
         }
@@ -168,7 +168,7 @@ impl OutputWriter {
             if self.file.as_ref().is_none_or(|(_, end)| *end == self.len) {
                 let opened = self.next_file().await?;
                 self.file = Some(opened);
-                self.marks = MarkWriter::new(self.id.marks_path(self.store.root(), self.len));
+                self.marks = MarkWriter::new(self.id.marks_path(&self.store.root, self.len));
             }
             let Some((file, end)) = &mut self.file else {
                 return Ok(());
@@ -178,7 +178,7 @@ impl OutputWriter {
             let mark = Mark {
                 offset: self.len,
                 lines_before: self.lines,
-                unix_ms: (!self.is_replaying).then(|| self.store.now().as_millis()),
+                unix_ms: (!self.is_replaying).then(|| self.store.clock.wall_clock_time().as_millis()),
             };
             self.marks.write_if_due(mark).await?;
             self.lines += count_line_ends(now);
@@ -197,8 +197,8 @@ impl OutputWriter {
 
     /// Opens the file for the next byte, and drops the piece that is one too many.
     async fn next_file(&mut self) -> std::io::Result<(File, u64)> {
-        let root = self.store.root();
-        let limits: &OutputLimits = self.store.limits();
+        let root = &self.store.root;
+        let limits = &self.store.limits;
         if self.len == 0 {
             return Ok((create(self.id.head_path(root)).await?, limits.first_file_bytes()));
         }

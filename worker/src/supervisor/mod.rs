@@ -14,25 +14,22 @@ use crate::detached::format_token;
 use crate::stop::{StopCause, StopSignal, StopUrgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use rustix::io::Errno;
 use rustix::process::{Pid, Signal, kill_process};
 use sched_core::AttemptToken;
 use sched_core::task::DeliveryGuarantee;
 use sched_proto::action::Action;
 use sched_supervisor::container::ContainerSpec;
-use sched_supervisor::pre_exec::{Credentials, Limits};
 use sched_supervisor::{
-    AttemptFile, Files, ForkServer, Login, PROGRAM, ProcessSpec, RunCgroup, SUPERVISOR_ARG, StopReason,
-    SupervisorCommand, send_request,
+    AttemptFile, Files, ForkServer, ProcessSpec, RunCgroup, StopReason, SupervisorCommand, send_request,
+    supervisor_program,
 };
 use std::collections::VecDeque;
-use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, ErrorKind, PipeWriter};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixStream;
@@ -153,11 +150,7 @@ impl SupervisorManager {
 
     /// Tells every supervisor of runs that need contact that there is a newer lease.
     pub fn extend_lease(&self, lease: Lease) {
-        self.0.lease.send_if_modified(|known| {
-            let newer = known.is_none_or(|known| known != lease);
-            *known = Some(lease);
-            newer
-        });
+        self.0.lease.send_if_modified(|known| known.replace(lease) != Some(lease));
     }
 
     /// Returns the lease, now and from now on.
@@ -222,19 +215,9 @@ impl SupervisorManager {
 
     /// Starts the supervisor of a container, with its locked attempt file.
     pub(super) fn start_container_supervisor(&self, spec: &ContainerSpec, file: File) -> io::Result<()> {
-        let mut command = Command::new(&self.0.program);
-        command
-            .arg0(PROGRAM)
-            .arg(SUPERVISOR_ARG)
-            .args(spec.encode())
-            .current_dir(&self.0.dir)
-            .env_clear()
-            .process_group(0)
-            .stdin(file)
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        // The runtime takes its status.
-        command.spawn().map(drop)
+        let mut command = Command::from(supervisor_program(&self.0.program, &self.0.dir));
+        // The runtime reaps the process.
+        command.args(spec.encode()).stdin(file).spawn().map(drop)
     }
 
     /// Kills what is left in the cgroups of an earlier worker, except in those of adopted attempts. Must be called before the first start, and
@@ -269,7 +252,8 @@ impl SupervisorManager {
         &self,
         job: &Job,
         birth: ProcessLaunch,
-        (attempt, record): (&AttemptFile, &[u8]),
+        attempt: &AttemptFile,
+        record: Vec<u8>,
         leave: StartPermit,
         is_repeated: bool,
     ) -> io::Result<SupervisedProcess> {
@@ -279,22 +263,14 @@ impl SupervisorManager {
         let leaf = self.run_cgroup(job);
         let secrets = job.secrets.values().map(<[u8]>::to_vec);
         let spec = ProcessSpec {
-            argv: birth.argv,
-            env: birth.env,
-            dirs: birth.dirs,
-            user: birth.user,
-            umask: birth.umask,
-            entry: birth.entry,
-            login: birth.login,
-            limits: birth.limits,
-            keep_processes: birth.keep_processes,
             time_limit: job.time_limit,
             grace: inner.grace,
             starts_by: session.map(Lease::start_deadline),
             lease: self.attempt_lease(job),
             leaf: leaf.clone(),
-            record: record.to_vec(),
+            record,
             secrets: secrets.collect(),
+            ..birth.spec
         };
         let description = spec.encode()?;
         let files = Files {
@@ -325,7 +301,7 @@ impl SupervisorManager {
     /// of them. The supervisor's socket must be open: until it closes, the process id is its own.
     fn resume_if_stopped(&self, supervisor: &Supervisor) {
         // The server may not have forked the supervisor yet, or may still have its end of the socket.
-        let server = self.0.lock_fork_server().as_ref().and_then(ForkServer::pid);
+        let server = self.0.server.lock().as_ref().and_then(ForkServer::pid);
         for pid in supervisor.pid.into_iter().chain(server) {
             let _ = kill_process(pid, Signal::CONT);
         }
@@ -333,11 +309,6 @@ impl SupervisorManager {
 }
 
 impl Inner {
-    fn lock_fork_server(&self) -> MutexGuard<'_, Option<ForkServer>> {
-        // Each change is a single step.
-        self.server.lock()
-    }
-
     fn add_idle_supervisor(&self, supervisor: Supervisor) {
         let mut idle = self.idle.lock();
         if idle.len() == IDLE_MAX {
@@ -362,7 +333,7 @@ impl Inner {
 
     /// Has a supervisor forked. See [`ForkServer::supervise`]. Replaces a server that has died; its supervisors do not need it.
     fn fork_supervisor(&self, description: &[u8], files: &Files<BorrowedFd<'_>>) -> io::Result<(UnixStream, usize)> {
-        let mut server = self.lock_fork_server();
+        let mut server = self.server.lock();
         if let Some(running) = &*server {
             match running.supervise(description, files, UnixStream::from_std) {
                 Err(e) if is_connection_lost(&e) => {
@@ -394,18 +365,8 @@ fn is_connection_lost(error: &io::Error) -> bool {
 
 /// What a process is born with.
 pub(super) struct ProcessLaunch {
-    pub(super) argv: Vec<String>,
-    pub(super) env: Vec<(OsString, OsString)>,
-    /// Working directory: the last of these that the process may enter.
-    pub(super) dirs: Vec<PathBuf>,
-    pub(super) user: Option<Credentials>,
-    pub(super) umask: Option<u32>,
-    /// A folder to enter before the change of user.
-    pub(super) entry: Option<PathBuf>,
-    pub(super) login: Option<Login>,
-    pub(super) limits: Limits,
-    /// What it leaves behind is not killed.
-    pub(super) keep_processes: bool,
+    /// The process itself. [`SupervisorManager::start`] fills in the fields of its supervision.
+    pub(super) spec: ProcessSpec,
     /// Without it, there is no input.
     pub(super) stdin: Option<File>,
     /// For output and errors: their order is kept.

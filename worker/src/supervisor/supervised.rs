@@ -153,7 +153,8 @@ impl SupervisedProcess {
         tracing::warn!(process = ?self.main, ?killed, "processes of a run do not die; killing them again");
         if let Some((at, why)) = &mut self.direct_kill {
             // A blocked supervisor has read no order, and would report an end without a reason.
-            (*at, self.why) = (Instant::now() + DIRECT_KILL_INTERVAL, Some(*why));
+            *at = Instant::now() + DIRECT_KILL_INTERVAL;
+            self.why = Some(*why);
         }
         self.direct_kills += u32::from(!matches!(killed, Some(Err(_))));
         if DIRECT_KILL_INTERVAL * self.direct_kills >= BLOCKED_TIMEOUT {
@@ -236,7 +237,8 @@ impl SupervisedProcess {
         match word {
             "started" => {
                 let mut pids = rest.split(' ').map(|pid| Pid::from_raw(pid.parse().ok()?));
-                (self.main, self.supervisor.pid) = (pids.next().flatten(), pids.next().flatten());
+                self.main = pids.next().flatten();
+                self.supervisor.pid = pids.next().flatten();
                 self.send_orders();
             }
             "ended" => {

@@ -149,7 +149,8 @@ async fn start_on_unresponsive_fork_server_is_retried_or_snoozed() {
             action.env.insert("LONG".to_owned(), variable.to_owned());
         });
         let mut output = OutputWriter::new(&bench.runner.output, job.run, 1);
-        let outcome = executor.run(&job, &mut StopRequester::new().signal(), &mut output).await;
+        let Action::Command(action) = &job.action else { panic!("not a command") };
+        let outcome = executor.run(&job, action, &mut StopRequester::new().signal(), &mut output).await;
         let Some(Verdict::Snooze { reason, .. }) = &outcome.verdict else { panic!("{server}: {outcome:?}") };
         assert!(reason.contains(expected), "{server}: {reason}");
         let servers = std::fs::read_to_string(dir.join("servers")).unwrap_or_default();

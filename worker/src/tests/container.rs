@@ -4,7 +4,7 @@ use crate::stop::{StopCause, StopRequester, StopUrgency};
 use crate::tests::engine::{EXIT_CODE, FakeEngine};
 use crate::tests::{RunnerHarness, failure, job, token};
 use sched_core::run::Verdict;
-use sched_proto::action::{ContainerLimits, SecretRef};
+use sched_proto::action::{Action, ContainerLimits, SecretRef};
 
 fn action() -> ContainerAction {
     ContainerAction {

@@ -1,8 +1,9 @@
 //! Output files: bounded, readable while they grow, found again after a restart, pruned oldest first.
 
 use super::support::{clock, store};
-use crate::output::{OutputChunk, OutputLimits, OutputStore, OutputWriter, ReadError};
+use crate::output::{OutputLimits, OutputStore, OutputWriter, ReadError};
 use sched_core::{RunId, TaskId};
+use sched_proto::worker::OutputChunk;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -134,7 +135,7 @@ async fn output_is_followed_while_it_is_written() {
     let first = follow(0);
     writer.write(b"one ").await;
     let first = first.await.unwrap();
-    assert_eq!((first.attempt, &first.data[..], first.next_offset, first.end), (2, &b"one "[..], 4, false));
+    assert_eq!((first.attempt_number, &first.data[..], first.next_offset, first.end), (2, &b"one "[..], 4, false));
     let second = follow(4);
     writer.write(b"two").await;
     assert_eq!(&second.await.unwrap().data[..], b"two");

@@ -5,7 +5,7 @@ use crate::config::{EngineChoice, OwnerRules};
 use crate::detached::DetachedAttempts;
 use crate::executors::{
     BaseEnvironment, CommandExecutor, ContainerExecutor, Executors, HttpExecutor, KubernetesExecutor, MailExecutor,
-    MailOptions, SampleExecutor,
+    MailOptions,
 };
 use crate::journal::JournalOptions;
 use crate::output::{OutputLimits, OutputStore};
@@ -181,9 +181,15 @@ impl RunnerHarness {
         let executors = Executors {
             command: CommandExecutor::new(surroundings, users, None, outside.clone(), clock()),
             http: HttpExecutor::new(clock(), cluster.clone()),
-            sample: SampleExecutor,
             mail: MailExecutor::new(mail, clock()),
-            container: ContainerExecutor::new(engine, outside.clone(), None, cluster.clone(), grace, clock()),
+            container: ContainerExecutor {
+                engine,
+                outside: outside.clone(),
+                supervision: None,
+                cluster: cluster.clone(),
+                grace,
+                clock: clock(),
+            },
             kubernetes: KubernetesExecutor::new(OwnerRules::default(), cluster),
             node: None,
         };

@@ -4,11 +4,12 @@
 //! and takes renewals of the lease from the [`AttemptFile`], whichever worker writes them. Before it stops the container, it notes the reason
 //! there.
 
+use crate::assignment::{assignment, split_assignment};
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::AsFd;
-use std::os::unix::ffi::OsStringExt;
+use std::os::unix::ffi::OsStrExt;
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -43,22 +44,16 @@ impl ContainerSpec {
     /// Encodes the description as arguments of a supervisor, whose standard input is the locked attempt file.
     pub fn encode(&self) -> Vec<OsString> {
         let millis = |duration: Duration| duration.as_millis().to_string();
-        let mut args = vec![OsString::from(CONTAINER_ARG)];
-        let mut add = |name: &str, value: &OsStr| {
-            let mut arg = OsString::from(name);
-            arg.push("=");
-            arg.push(value);
-            args.push(arg);
-        };
-        add("engine", self.engine.as_os_str());
-        add("container", self.container.as_ref());
-        add("grace_ms", millis(self.grace).as_ref());
-        if let Some(until) = self.until {
-            add("until_ms", millis(until).as_ref());
-        }
+        let mut args = vec![
+            OsString::from(CONTAINER_ARG),
+            assignment("engine", &self.engine),
+            assignment("container", &self.container),
+            assignment("grace_ms", millis(self.grace)),
+        ];
+        args.extend(self.until.map(|until| assignment("until_ms", millis(until))));
         if let Some(lease) = self.lease {
-            add("lease_since_ms", millis(lease.since).as_ref());
-            add("lease_ms", millis(lease.length).as_ref());
+            args.push(assignment("lease_since_ms", millis(lease.since)));
+            args.push(assignment("lease_ms", millis(lease.length)));
         }
         args
     }
@@ -68,13 +63,11 @@ impl ContainerSpec {
         let mut spec = Self::default();
         let (mut since, mut length) = (None, None);
         for arg in args {
-            let arg = arg.into_vec();
-            let at = arg.iter().position(|byte| *byte == b'=')?;
-            let value = OsString::from_vec(arg[at + 1..].to_vec());
+            let (name, value) = split_assignment(arg.as_bytes())?;
             let millis = || Some(Duration::from_millis(value.to_str()?.parse().ok()?));
-            match &arg[..at] {
+            match name.as_bytes() {
                 b"engine" => spec.engine = value.into(),
-                b"container" => spec.container = value.into_string().ok()?,
+                b"container" => spec.container = value.to_str()?.to_owned(),
                 b"grace_ms" => spec.grace = millis()?,
                 b"until_ms" => spec.until = Some(millis()?),
                 b"lease_since_ms" => since = Some(millis()?),

@@ -26,6 +26,7 @@
 #![deny(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
+mod assignment;
 mod attempt;
 mod cgroup;
 mod clock;
@@ -58,7 +59,7 @@ pub use pam::{ACCOUNT_REFUSED_ERRNO, Login, SESSION_FAILED_ERRNO};
 pub use procs::{ProcessStat, processes};
 pub use request::{Files, send_request};
 pub use result::{RESULT_VARIABLE, read_result};
-pub use server::{ForkServer, main};
+pub use server::{ForkServer, main, supervisor_program};
 pub use spec::ProcessSpec;
 pub use tree::kill_processes_of;
 

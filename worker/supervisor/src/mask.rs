@@ -288,7 +288,8 @@ impl Patterns {
             for child in Vec::from_iter(tree.children(parent)) {
                 let shorter = tree.next_node(tree.node(parent).shorter, tree.node(child).byte);
                 let found = tree.node(child).found.max(tree.node(shorter).found);
-                (tree.0[child as usize].shorter, tree.0[child as usize].found) = (shorter, found);
+                tree.0[child as usize].shorter = shorter;
+                tree.0[child as usize].found = found;
                 parents.push_back(child);
             }
         }

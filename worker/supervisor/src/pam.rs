@@ -110,7 +110,7 @@ impl Session {
             type List = unsafe extern "C" fn(Handle) -> *const *const c_char;
             let mut list = self.function::<List>(c"pam_getenvlist")?(self.handle);
             while !list.is_null() && !(*list).is_null() {
-                let assignment = crate::spec::split_assignment(CStr::from_ptr(*list).to_bytes());
+                let assignment = crate::assignment::split_assignment(CStr::from_ptr(*list).to_bytes());
                 variables.extend(assignment.map(|(name, value)| (name.to_owned(), value.to_owned())));
                 list = list.add(1);
             }

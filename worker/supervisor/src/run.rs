@@ -89,10 +89,8 @@ pub(crate) fn supervise(
         is_orphan: false,
         ends,
         main,
-        keep_processes: spec.keep_processes,
         has_session: session.is_some(),
         deadlines: Deadlines { lease: spec.lease, limit },
-        grace: spec.grace,
         inbox: Vec::new(),
         reaper: Reaper::default(),
         ended: None,
@@ -193,12 +191,9 @@ struct TreeMonitor<'a> {
     ends: BorrowedFd<'a>,
     /// The run's own process.
     main: Pid,
-    /// Whether others may continue after it.
-    keep_processes: bool,
     /// Whether a PAM session has changed this process.
     has_session: bool,
     deadlines: Deadlines,
-    grace: Duration,
     /// The beginning of an order.
     inbox: Vec<u8>,
     reaper: Reaper,
@@ -230,7 +225,7 @@ impl TreeMonitor<'_> {
             let now = clock::time_since_boot();
             if let Some((status, at)) = self.ended {
                 let is_quiet = self.output.is_closed() || at + OUTPUT_DRAIN_TIMEOUT <= now;
-                if is_empty || (is_quiet && self.keep_processes && self.kill_at.is_none()) {
+                if is_empty || (is_quiet && self.spec.keep_processes && self.kill_at.is_none()) {
                     self.finish(status, at, is_empty);
                     return is_empty;
                 }
@@ -395,7 +390,7 @@ impl TreeMonitor<'_> {
             // A process that has ended by itself keeps its result.
             self.reap_children();
             self.why = self.why.or(self.ended.is_none().then_some(why));
-            self.kill_at = Some(clock::time_since_boot() + self.grace);
+            self.kill_at = Some(clock::time_since_boot() + self.spec.grace);
         }
         if order == SupervisorCommand::Kill(why) && self.killing.is_none() {
             self.kill();

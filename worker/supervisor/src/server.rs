@@ -35,18 +35,7 @@ impl ForkServer {
     /// The program cannot be started.
     pub fn start(program: &Path, dir: &Path) -> io::Result<Self> {
         let (requests, theirs) = UnixStream::pair()?;
-        let mut command = Command::new(program);
-        // A group of its own: what a terminal sends to the worker is not for supervisors.
-        command
-            .arg0(PROGRAM)
-            .arg(SUPERVISOR_ARG)
-            .current_dir(dir)
-            .env_clear()
-            .process_group(0)
-            .stdin(OwnedFd::from(theirs))
-            .stdout(Stdio::null())
-            .stderr(Stdio::null());
-        let process = command.spawn()?;
+        let process = supervisor_program(program, dir).stdin(OwnedFd::from(theirs)).spawn()?;
         Ok(Self { requests, process })
     }
 
@@ -86,6 +75,21 @@ impl Drop for ForkServer {
             let _ = self.process.wait();
         }
     }
+}
+
+/// Returns the command that starts a fork server or the supervisor of a container, in the folder `dir`.
+pub fn supervisor_program(program: &Path, dir: &Path) -> Command {
+    let mut command = Command::new(program);
+    // With a process group of its own, it does not get the signals that a terminal sends to the worker.
+    command
+        .arg0(PROGRAM)
+        .arg(SUPERVISOR_ARG)
+        .current_dir(dir)
+        .env_clear()
+        .process_group(0)
+        .stdout(Stdio::null())
+        .stderr(Stdio::null());
+    command
 }
 
 /// Main function of a process with the argument [`SUPERVISOR_ARG`]: serves a worker, or supervises a container.

@@ -115,7 +115,8 @@ fn kill_unless_started_within(timeout: Duration) {
     // allocate in `timer_create`.
     unsafe {
         let (mut event, mut time): (libc::sigevent, libc::itimerspec) = std::mem::zeroed();
-        (event.sigev_notify, event.sigev_signo) = (libc::SIGEV_SIGNAL, libc::SIGKILL);
+        event.sigev_notify = libc::SIGEV_SIGNAL;
+        event.sigev_signo = libc::SIGKILL;
         time.it_value.tv_sec = (timeout.as_secs() + 1).cast_signed();
         let mut timer: c_int = 0;
         if libc::syscall(libc::SYS_timer_create, libc::CLOCK_MONOTONIC, &raw mut event, &raw mut timer) == 0 {

@@ -1,12 +1,13 @@
 //! The description of a process and its supervision, which the worker writes to the supervisor's socket.
 
 use crate::Lease;
+use crate::assignment::{assignment, split_assignment};
 use crate::cgroup::{CgroupVersion, RunCgroup};
 use crate::pam::Login;
 use crate::pre_exec::{Credentials, Limits};
 use data_encoding::BASE64;
 use rustix::io::Errno;
-use std::ffi::{OsStr, OsString};
+use std::ffi::OsString;
 use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStrExt;
 use std::path::PathBuf;
@@ -112,31 +113,18 @@ impl ProcessSpec {
         number("starts_by_ms", self.starts_by.map(millis));
         number("lease_since_ms", self.lease.map(|lease| millis(lease.since)));
         number("lease_ms", self.lease.map(|lease| millis(lease.length)));
-        let mut path = |name: &str, path: &std::path::Path| {
-            let mut arg = OsString::from(name);
-            arg.push("=");
-            arg.push(path);
-            args.push(arg);
-        };
         if let Some(leaf) = &self.leaf {
-            path(leaf.version().name(), leaf.dir());
+            args.push(assignment(leaf.version().name(), leaf.dir()));
         }
         if let Some(login) = &self.login {
-            path("pam_service", login.service.as_ref());
-            path("pam_user", login.user.as_ref());
+            args.push(assignment("pam_service", &login.service));
+            args.push(assignment("pam_user", &login.user));
         }
-        self.entry.iter().for_each(|entry| path("entry", entry));
-        self.dirs.iter().for_each(|dir| path("dir", dir));
-        args.extend(self.env.iter().map(|(name, value)| {
-            let mut arg = OsString::from("env=");
-            arg.push(name);
-            arg.push("=");
-            arg.push(value);
-            arg
-        }));
-        let bytes = |name: &str, value: &[u8]| OsString::from(format!("{name}={}", BASE64.encode(value)));
-        args.push(bytes("record", &self.record));
-        args.extend(self.secrets.iter().map(|secret| bytes("secret", secret)));
+        args.extend(self.entry.iter().map(|entry| assignment("entry", entry)));
+        args.extend(self.dirs.iter().map(|dir| assignment("dir", dir)));
+        args.extend(self.env.iter().map(|(name, value)| assignment("env", assignment(name, value))));
+        args.push(assignment("record", BASE64.encode(&self.record)));
+        args.extend(self.secrets.iter().map(|secret| assignment("secret", BASE64.encode(secret))));
         args.push(ARGV_SEPARATOR.into());
         args.extend(self.argv.iter().map(OsString::from));
         args
@@ -189,12 +177,6 @@ impl ProcessSpec {
         spec.argv = texts.map(|text| String::from_utf8(text.to_vec()).ok()).collect::<Option<_>>()?;
         (!spec.argv.is_empty()).then_some(spec)
     }
-}
-
-/// Splits a text of the form `name=value`.
-pub(crate) fn split_assignment(text: &[u8]) -> Option<(&OsStr, &OsStr)> {
-    let at = text.iter().position(|byte| *byte == b'=')?;
-    Some((OsStr::from_bytes(&text[..at]), OsStr::from_bytes(&text[at + 1..])))
 }
 
 #[cfg(test)]

@@ -6,8 +6,8 @@ use super::registry::credentials;
 use bollard::errors::Error;
 use bollard::models::{ContainerCreateBody, ContainerInspectResponse, ContainerStateStatusEnum as Status};
 use bollard::query_parameters::{
-    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, InspectContainerOptions, RemoveContainerOptionsBuilder,
-    StartContainerOptions, StopContainerOptionsBuilder, WaitContainerOptions,
+    CreateContainerOptionsBuilder, CreateImageOptionsBuilder, RemoveContainerOptionsBuilder,
+    StopContainerOptionsBuilder,
 };
 use bollard::{API_DEFAULT_VERSION, Docker};
 use futures::StreamExt;
@@ -26,13 +26,16 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why an engine has not done something.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum EngineError {
     /// There is none for this worker.
+    #[error("{0}")]
     Absent(&'static str),
     /// It says why.
+    #[error("the container engine refuses: {0}")]
     Refused(String),
     /// It does not answer. What it has done is not known.
+    #[error("the container engine does not answer: {0}")]
     Silent(String),
 }
 
@@ -98,7 +101,7 @@ impl ContainerInfo {
 /// A connection to an engine. Clones are the same.
 #[derive(Clone, Debug)]
 pub(super) struct Engine {
-    docker: Docker,
+    pub(super) docker: Docker,
     pub(super) socket: PathBuf,
 }
 
@@ -111,11 +114,6 @@ impl Engine {
             docker: Docker::connect_with_unix(path, ANSWER_TIMEOUT_S, API_DEFAULT_VERSION)?,
             socket: socket.to_owned(),
         })
-    }
-
-    /// Returns the client, for logs.
-    pub(super) fn docker(&self) -> &Docker {
-        &self.docker
     }
 
     /// Whether the machine has an image.
@@ -147,7 +145,7 @@ impl Engine {
 
     /// Describes a container by its name or id, if it exists.
     pub(super) async fn inspect(&self, container: &str) -> Result<Option<ContainerInfo>, EngineError> {
-        match self.docker.inspect_container(container, None::<InspectContainerOptions>).await {
+        match self.docker.inspect_container(container, None).await {
             Ok(found) => Ok(Some(ContainerInfo::from_inspect_response(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
             // Podman answers more than a missing container with its errors.
@@ -177,7 +175,7 @@ impl Engine {
     /// Starts a container, once, because a second start runs a container again that has ended. Returns `false` if it is not known whether it
     /// has started or still will.
     pub(super) async fn start(&self, id: &str) -> Result<bool, EngineError> {
-        let problem = match self.docker.start_container(id, None::<StartContainerOptions>).await {
+        let problem = match self.docker.start_container(id, None).await {
             Ok(()) => return Ok(true),
             Err(error) => EngineError::from(error),
         };
@@ -202,7 +200,7 @@ impl Engine {
         loop {
             {
                 // The engines differ in the answer, so only its arrival counts.
-                let mut waiting = pin!(self.docker.wait_container(id, None::<WaitContainerOptions>));
+                let mut waiting = pin!(self.docker.wait_container(id, None));
                 while waiting.next().await.is_some() {}
             }
             match self.inspect(id).await {

@@ -3,7 +3,7 @@
 //! Both engines sometimes drop the end of a log that is followed. So it is read again after the end of the container, and what is new is
 //! appended. `attach` would not need that, but stops the container while its output is not read.
 
-use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets};
+use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets, copy_log, copy_log_until};
 use crate::output::OutputWriter;
 use bollard::Docker;
 use bollard::container::LogOutput;
@@ -11,7 +11,7 @@ use bollard::query_parameters::LogsOptionsBuilder;
 use futures::StreamExt;
 use std::pin::pin;
 use std::time::Duration;
-use tokio::sync::mpsc::{self, Receiver, Sender};
+use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 
 /// Pause before a log that has ended too early is followed again.
@@ -32,28 +32,18 @@ impl ContainerLogCopier {
         output: &mut OutputWriter,
         end: impl Future<Output = T>,
     ) -> T {
-        let (parts, new) = mpsc::channel(1);
-        let reading = async move {
-            tokio::select! {
-                ended = end => ended,
-                never = self.follow_forever(docker, id, &parts) => never,
+        copy_log_until(output, end, |parts| async move {
+            loop {
+                self.read(docker, id, true, &parts).await;
+                sleep(RECONNECT_INTERVAL).await;
             }
-        };
-        write_parts(output, new, reading).await
+        })
+        .await
     }
 
     /// Writes what is new in the log.
     pub(super) async fn copy_remaining(&mut self, docker: &Docker, id: &str, output: &mut OutputWriter) {
-        let (parts, new) = mpsc::channel(1);
-        let reading = async move { self.read(docker, id, false, &parts).await };
-        write_parts(output, new, reading).await;
-    }
-
-    async fn follow_forever<T>(&mut self, docker: &Docker, id: &str, parts: &Sender<Vec<u8>>) -> T {
-        loop {
-            self.read(docker, id, true, parts).await;
-            sleep(RECONNECT_INTERVAL).await;
-        }
+        copy_log(output, |parts| async move { self.read(docker, id, false, &parts).await }).await;
     }
 
     async fn read(&mut self, docker: &Docker, id: &str, follow: bool, parts: &Sender<Vec<u8>>) {
@@ -70,19 +60,4 @@ impl ContainerLogCopier {
             }
         }
     }
-}
-
-/// Writes the parts that `reading` sends, until it has ended. Reading can be given up at any time, but not a write: it would be unknown how
-/// much of the part is in the output.
-pub(in crate::executors) async fn write_parts<T>(
-    output: &mut OutputWriter,
-    mut parts: Receiver<Vec<u8>>,
-    reading: impl Future<Output = T>,
-) -> T {
-    let writing = async {
-        while let Some(part) = parts.recv().await {
-            output.write(&part).await;
-        }
-    };
-    tokio::join!(reading, writing).0
 }

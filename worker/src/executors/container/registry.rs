@@ -9,8 +9,7 @@ use std::path::PathBuf;
 /// Docker's own name of its registry.
 const DOCKER_HUB: &str = "https://index.docker.io/v1/";
 
-#[derive(Deserialize, Default)]
-#[serde(default)]
+#[derive(Deserialize)]
 struct Config {
     auths: BTreeMap<String, Login>,
 }

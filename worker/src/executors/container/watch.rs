@@ -29,7 +29,8 @@ impl<'a> ContainerSupervision<'a> {
         outside: &'a DetachedAttempts,
         supervision: &'a SupervisorManager,
         record: &'a AttemptRecord,
-        (engine, container): (&Path, &str),
+        engine: &Path,
+        container: &str,
     ) -> Option<Self> {
         let job = &record.job;
         // The attempt file has later contacts.

@@ -7,7 +7,6 @@ use kube::{Client, Config};
 use sched_core::text::format_error_chain;
 use serde_json::Value;
 use std::time::Duration;
-use tokio::sync::OnceCell;
 use tokio::time::timeout;
 
 /// Time for an answer.
@@ -40,35 +39,27 @@ impl ApiError {
     }
 }
 
-/// A connection, made when it is first needed: with the kubeconfig of this process's user, or the service account of its pod.
-#[derive(Default)]
-pub(super) struct Connection(OnceCell<Client>);
-
-impl Connection {
-    pub(super) async fn client(&self) -> Result<&Client, String> {
-        let connect = || async {
-            let config = Config::infer().await.map_err(|e| format_error_chain(&e))?;
-            Client::try_from(config).map_err(|e| format_error_chain(&e))
-        };
-        let client = self.0.get_or_try_init(connect).await;
-        client.map_err(|reason: String| {
-            format!("this worker cannot connect to Kubernetes: {reason}; it needs a kubeconfig, or a pod with a service account")
-        })
-    }
+/// Connects with the kubeconfig of this process's user, or with the service account of its pod.
+pub(super) async fn connect() -> Result<Client, String> {
+    let client = async {
+        let config = Config::infer().await.map_err(|e| format_error_chain(&e))?;
+        Client::try_from(config).map_err(|e| format_error_chain(&e))
+    };
+    client.await.map_err(|reason| {
+        format!(
+            "this worker cannot connect to Kubernetes: {reason}; it needs a kubeconfig, or a pod with a service account"
+        )
+    })
 }
 
 /// A namespace of Kubernetes.
 #[derive(Clone)]
 pub struct Api {
-    client: Client,
-    namespace: String,
+    pub(super) client: Client,
+    pub(super) namespace: String,
 }
 
 impl Api {
-    pub(super) fn new(client: Client, namespace: String) -> Self {
-        Self { client, namespace }
-    }
-
     /// Returns the namespace of this pod, with the rights of its service account.
     ///
     /// # Errors
@@ -76,7 +67,7 @@ impl Api {
     pub fn in_cluster() -> Result<Self, String> {
         let config = Config::incluster().map_err(|e| format_error_chain(&e))?;
         let namespace = config.default_namespace.clone();
-        Ok(Self::new(Client::try_from(config).map_err(|e| format_error_chain(&e))?, namespace))
+        Ok(Self { client: Client::try_from(config).map_err(|e| format_error_chain(&e))?, namespace })
     }
 
     /// Returns the name of the namespace.
@@ -157,10 +148,7 @@ impl Api {
             Err(_) => return Err(ApiError::Silent("its answer has no end".to_owned())),
         };
         let answer: Value = serde_json::from_slice(&body).unwrap_or_default();
-        let said = || match answer["message"].as_str() {
-            Some(message) => message.to_owned(),
-            None => status.to_string(),
-        };
+        let said = || answer["message"].as_str().map_or_else(|| status.to_string(), str::to_owned);
         match status {
             _ if status.is_success() && answer.is_object() => Ok(answer),
             StatusCode::NOT_FOUND => Err(ApiError::Missing),

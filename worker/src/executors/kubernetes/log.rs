@@ -2,13 +2,12 @@
 
 use super::api::Api;
 use super::pod::{container_state, first_failed_container, main_container};
-use crate::executors::container::write_parts;
-use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets};
+use crate::executors::written::{OUTPUT_STREAM_COUNT, WrittenOffsets, copy_log, copy_log_until};
 use crate::output::OutputWriter;
 use http_body_util::BodyExt;
 use serde_json::Value;
 use std::time::Duration;
-use tokio::sync::mpsc::{self, Sender};
+use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 
 /// Pause between two looks at a pod that writes nothing yet.
@@ -29,41 +28,32 @@ impl PodLogCopier {
         output: &mut OutputWriter,
         end: impl Future<Output = T>,
     ) -> T {
-        let (parts, new) = mpsc::channel(1);
-        let reading = async move {
-            tokio::select! {
-                ended = end => ended,
-                never = self.follow_forever(api, job, &parts) => never,
+        copy_log_until(output, end, |parts| async move {
+            loop {
+                if let Ok(Some(pod)) = api.pod(job).await
+                    && has_started(&pod)
+                {
+                    self.read(api, &pod, main_container(&pod), true, &parts).await;
+                }
+                sleep(POLL_INTERVAL).await;
             }
-        };
-        write_parts(output, new, reading).await
+        })
+        .await
     }
 
     /// Writes what is new in the log of a pod that has ended, and the log of another container that has failed.
     pub(super) async fn copy_remaining(&mut self, api: &Api, pod: &Value, output: &mut OutputWriter) {
-        let (parts, new) = mpsc::channel(1);
-        let reading = async move {
+        copy_log(output, |parts| async move {
             let main = main_container(pod);
-            self.read(api, (pod, main), false, &parts).await;
+            self.read(api, pod, main, false, &parts).await;
             if let Some(other) = first_failed_container(pod).filter(|failed| failed.name != main) {
-                Self::default().read(api, (pod, other.name), false, &parts).await;
+                Self::default().read(api, pod, other.name, false, &parts).await;
             }
-        };
-        write_parts(output, new, reading).await;
+        })
+        .await;
     }
 
-    async fn follow_forever<T>(&mut self, api: &Api, job: &str, parts: &Sender<Vec<u8>>) -> T {
-        loop {
-            if let Ok(Some(pod)) = api.pod(job).await
-                && has_started(&pod)
-            {
-                self.read(api, (&pod, main_container(&pod)), true, parts).await;
-            }
-            sleep(POLL_INTERVAL).await;
-        }
-    }
-
-    async fn read(&mut self, api: &Api, (pod, container): (&Value, &str), follow: bool, parts: &Sender<Vec<u8>>) {
+    async fn read(&mut self, api: &Api, pod: &Value, container: &str, follow: bool, parts: &Sender<Vec<u8>>) {
         let name = pod["metadata"]["name"].as_str().unwrap_or_default();
         let Ok(mut log) = api.log(name, container, follow).await else {
             return;

@@ -38,18 +38,13 @@ pub(super) fn labels_match(cluster: &str, job: &Job, found: &Value) -> bool {
 
 /// Returns a part of an object, which is created if it is missing.
 fn ensure_object_at<'a>(object: &'a mut Value, path: &[&str]) -> &'a mut Map<String, Value> {
-    let mut at = object;
-    for name in path {
-        if !at.is_object() {
-            *at = json!({});
-        }
-        at = &mut at[*name];
+    if !object.is_object() {
+        *object = json!({});
     }
-    if !at.is_object() {
-        *at = json!({});
+    match path {
+        [name, rest @ ..] => ensure_object_at(&mut object[*name], rest),
+        [] => object.as_object_mut().unwrap_or_else(|| unreachable!("an object")),
     }
-    // It was made one just now.
-    at.as_object_mut().unwrap_or_else(|| unreachable!("an object"))
 }
 
 /// Returns the Job. Whatever the template says, it has one pod, which is never replaced: the scheduler does the retries.
