@@ -143,9 +143,7 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
     }
     if !core.options.join.is_empty() {
         let cluster = join::find_cluster(core).await?;
-        join::join_cluster(core, cluster).await?;
-        wait_initialized(core).await?;
-        return Ok(cluster);
+        return join_cluster(core, cluster).await;
     }
     if core.options.initial_cluster.is_empty() {
         return Err(RaftError::Bootstrap(
@@ -157,11 +155,18 @@ async fn bootstrap_or_join(core: &RaftGroup) -> Result<[u8; 16], RaftError> {
         AgreementOutcome::Members(agreement) => create_cluster(core, agreement).await,
         AgreementOutcome::Exists(cluster) => {
             tracing::warn!(node = core.node, cluster = %hex(&cluster), "the cluster exists already, joining it as a new node");
-            join::join_cluster(core, cluster).await?;
-            wait_initialized(core).await?;
-            Ok(cluster)
+            join_cluster(core, cluster).await
         }
     }
+}
+
+/// Makes this node a member of an existing cluster, and returns the cluster's id.
+async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<[u8; 16], RaftError> {
+    core.data.set_cluster(cluster)?;
+    core.peers.set_cluster(cluster);
+    join::request_membership(core).await?;
+    wait_initialized(core).await?;
+    Ok(cluster)
 }
 
 /// What the initial members say.
@@ -177,7 +182,7 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<AgreementOutcome, RaftE
     let list: BTreeSet<String> = core.options.initial_cluster.iter().cloned().collect();
     let mut round = 0;
     loop {
-        let asked = list.iter().map(|address| query_member(core, address, 0));
+        let asked = list.iter().map(|address| query_member(core, address));
         let answers = futures::future::join_all(asked).await;
         let mut replies = Vec::new();
         let mut waiting = Vec::new();
@@ -247,8 +252,8 @@ enum BootstrapError {
     Exists([u8; 16]),
 }
 
-async fn query_member(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, BootstrapError> {
-    call_hello(core, address, to).await.map_err(BootstrapError::Temporary)
+async fn query_member(core: &RaftGroup, address: &str) -> Result<HelloReply, BootstrapError> {
+    call_hello(core, address, 0).await.map_err(BootstrapError::Temporary)
 }
 
 /// Asks the node at an address for its id and cluster. It refuses if `to` is neither 0 nor its id, and must have the key of that member.
@@ -306,7 +311,7 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
     loop {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
         let answers = others.map(|(node, addresses)| async move {
-            (*node, addresses, query_member(core, &addresses.peer_address, 0).await)
+            (*node, addresses, query_member(core, &addresses.peer_address).await)
         });
         let mut waiting = Vec::new();
         let mut all_agreed = false;
@@ -352,7 +357,7 @@ async fn wait_for_cluster_id_adoption(core: &RaftGroup, agreement: &BootstrapAgr
     let cluster = agreement.cluster_id();
     for _ in 0..ADOPTION_WAIT_ROUNDS_MAX {
         let others = agreement.members.iter().filter(|(node, _)| **node != core.node);
-        let asked = others.map(|(_, addresses)| query_member(core, &addresses.peer_address, 0));
+        let asked = others.map(|(_, addresses)| query_member(core, &addresses.peer_address));
         let answers = futures::future::join_all(asked).await;
         let belongs =
             |answer: &Result<HelloReply, BootstrapError>| answer.as_ref().is_ok_and(|r| r.cluster == cluster[..]);
@@ -391,10 +396,7 @@ fn lost_log_error() -> RaftError {
 
 /// Writes the first membership if this is the node to do it and its log is still empty.
 async fn initialize_once(core: &RaftGroup, agreement: BootstrapAgreement) -> Result<(), RaftError> {
-    if is_initialized(core).await? {
-        return Ok(());
-    }
-    if !is_initializer(core, &agreement) {
+    if is_initialized(core).await? || !is_initializer(core, &agreement) {
         return Ok(());
     }
     let members = agreement.members.clone();
@@ -422,12 +424,8 @@ fn log_waiting_for_members(core: &RaftGroup, round: u32, waiting: Vec<String>) {
     if round.is_multiple_of(RETRIES_PER_LOG_LINE) {
         tracing::info!(node = core.node, waiting = %waiting.join("; "), "waiting for the initial members");
     }
-    core.bootstrap.send_if_modified(|bootstrap| {
-        let now = BootstrapState::Waiting { waiting };
-        let changed = *bootstrap != now;
-        *bootstrap = now;
-        changed
-    });
+    let new = BootstrapState::Waiting { waiting };
+    core.bootstrap.send_if_modified(|state| std::mem::replace(state, new) != *state);
 }
 
 #[cfg(test)]

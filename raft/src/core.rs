@@ -2,6 +2,7 @@
 
 use crate::bootstrap::BootstrapAgreement;
 use crate::election::ElectionTimers;
+use crate::error::ProposeError;
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
@@ -132,6 +133,11 @@ impl RaftGroup {
     /// Returns the leader known to this node.
     pub(crate) fn leader(&self) -> Option<Leader> {
         self.roles.borrow().leader.clone()
+    }
+
+    /// Returns the error that sends a caller to the leader. It never names this node, whose role may be outdated.
+    pub(crate) fn not_leader_error(&self) -> ProposeError {
+        ProposeError::NotLeader { leader: self.leader().filter(|leader| leader.node.0 != self.node) }
     }
 
     /// Whether this node is the leader, even if it has not yet applied the first entry of its term.

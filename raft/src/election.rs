@@ -113,7 +113,8 @@ impl ElectionTimers {
         state.silence = state.silence.map(|silence| silence + ran);
         state.waited += ran;
         if state.factor > 1 && now >= state.adapted_at + TIMEOUT_DECAY_INTERVAL {
-            (state.factor, state.adapted_at) = (state.factor / 2, now);
+            state.factor /= 2;
+            state.adapted_at = now;
             tracing::info!(factor = state.factor, "election timeouts shrink");
         }
         state
@@ -143,7 +144,8 @@ impl ElectionTimers {
     pub(crate) async fn track_vote_write<T>(&self, vote: Vote, write: impl Future<Output = T>) -> T {
         let began = {
             let mut state = self.current_state();
-            (state.vote, state.writes_until) = (Some(vote), None);
+            state.vote = Some(vote);
+            state.writes_until = None;
             state.silence = vote.is_committed().then_some(Duration::ZERO);
             state.counted_at
         };

@@ -56,20 +56,23 @@ pub async fn enroll(
     certificate: &NodeCertificate,
     token: &str,
 ) -> Result<Vec<(u32, String)>, EnrollError> {
-    let leader = match request_keys(address, trusted, certificate, token).await? {
-        EnrollResponse::Keys(keys) => return Ok(keys),
-        EnrollResponse::Leader(leader) => leader,
-    };
-    match request_keys(&leader, trusted, certificate, token).await? {
-        EnrollResponse::Keys(keys) => Ok(keys),
-        EnrollResponse::Leader(_) => Err(unavailable_error(&leader, "the leader is changing")),
+    let mut address = address.to_owned();
+    let mut is_redirected = false;
+    loop {
+        match request_keys(&address, trusted, certificate, token).await? {
+            Outcome::Keys(ClusterKeys { keys }) => {
+                return Ok(keys.into_iter().map(|key| (key.epoch, key.pem)).collect());
+            }
+            Outcome::NotLeader(NotLeader { leader: None }) => {
+                return Err(unavailable_error(&address, "no leader is known there"));
+            }
+            Outcome::NotLeader(_) if is_redirected => {
+                return Err(unavailable_error(&address, "the leader is changing"));
+            }
+            Outcome::NotLeader(NotLeader { leader: Some(leader) }) => address = leader.peer_address,
+        }
+        is_redirected = true;
     }
-}
-
-enum EnrollResponse {
-    Keys(Vec<(u32, String)>),
-    /// Peer address of the leader.
-    Leader(String),
 }
 
 async fn request_keys(
@@ -77,7 +80,7 @@ async fn request_keys(
     trusted: TrustAnchor,
     certificate: &NodeCertificate,
     token: &str,
-) -> Result<EnrollResponse, EnrollError> {
+) -> Result<Outcome, EnrollError> {
     let endpoint = sched_trust::endpoint(address, trusted, Some(certificate), DIAL_TIMEOUT);
     let endpoint = endpoint.map_err(|e| refused_error(address, e.to_string()))?;
     let channel = endpoint.connect().await.map_err(|e| match UntrustedServerError::find_in_error_chain(&e) {
@@ -88,16 +91,8 @@ async fn request_keys(
     let mut client = EntranceClient::new(channel);
     let reply = tokio::time::timeout(CALL_TIMEOUT, client.enter(request)).await;
     let reply = reply.map_err(|_| unavailable_error(address, "no answer in time"))?;
-    match reply.map_err(|status| status_to_error(address, &status))?.into_inner().outcome {
-        Some(Outcome::Keys(ClusterKeys { keys })) => {
-            Ok(EnrollResponse::Keys(keys.into_iter().map(|key| (key.epoch, key.pem)).collect()))
-        }
-        Some(Outcome::NotLeader(NotLeader { leader: Some(leader) })) => Ok(EnrollResponse::Leader(leader.peer_address)),
-        Some(Outcome::NotLeader(NotLeader { leader: None })) => {
-            Err(unavailable_error(address, "no leader is known there"))
-        }
-        None => Err(unavailable_error(address, "an empty answer")),
-    }
+    let reply = reply.map_err(|status| status_to_error(address, &status))?.into_inner();
+    reply.outcome.ok_or_else(|| unavailable_error(address, "an empty answer"))
 }
 
 /// Returns the error for a call that has failed. Only these codes are the cluster's decision.

@@ -13,7 +13,7 @@ use openraft::raft::ClientWriteResponse;
 use sched_core::NodeId;
 use sched_core::text::hex;
 use sched_proto::peer::join_reply::Outcome;
-use sched_proto::peer::{JoinReply, JoinRequest, LeaderHint};
+use sched_proto::peer::{JoinReply, JoinRequest, NotLeader};
 use sched_trust::{KeyHash, Peer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
@@ -34,13 +34,6 @@ const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Returns the members through which this node joins: those configured for it, or the initial ones.
 fn join_addresses(core: &RaftGroup) -> &[String] {
     if core.options.join.is_empty() { &core.options.initial_cluster } else { &core.options.join }
-}
-
-/// Makes this node a member of an existing cluster.
-pub(crate) async fn join_cluster(core: &RaftGroup, cluster: [u8; 16]) -> Result<(), RaftError> {
-    core.data.set_cluster(cluster)?;
-    core.peers.set_cluster(cluster);
-    request_membership(core).await
 }
 
 /// Returns the id of the cluster to join: asks the configured members in turn until one belongs to a cluster.
@@ -114,25 +107,24 @@ async fn join_via(core: &RaftGroup, address: &str, kind: JoinKind) -> Result<Mem
     if core.peers.cluster().is_none_or(|cluster| reply.cluster != cluster[..]) {
         return Err(format!("belongs to another cluster ({})", hex(&reply.cluster)));
     }
-    match send_join(core, address, reply.node, kind).await? {
-        JoinResponse::Status(status) => Ok(status),
-        JoinResponse::Leader(leader) if leader.node == core.node => Err("names this node as the leader".to_owned()),
-        JoinResponse::Leader(LeaderHint { node, peer_address, .. }) => {
-            match send_join(core, &peer_address, node, kind).await? {
-                JoinResponse::Status(status) => Ok(status),
-                JoinResponse::Leader(_) => Err("the leader is changing".to_owned()),
-            }
+    let mut outcome = send_join(core, address, reply.node, kind).await?;
+    if let Outcome::NotLeader(NotLeader { leader: Some(leader) }) = outcome {
+        if leader.node == core.node {
+            return Err("names this node as the leader".to_owned());
         }
+        outcome = send_join(core, &leader.peer_address, leader.node, kind).await?;
+    }
+    match outcome {
+        Outcome::Joined(_) => Ok(MemberStatus::Member),
+        Outcome::Removed(_) => Ok(MemberStatus::Removed),
+        Outcome::NotLeader(NotLeader { leader: Some(_) }) => Err("the leader is changing".to_owned()),
+        Outcome::NotLeader(_) => Err("no leader is known there".to_owned()),
+        Outcome::Refused(why) => Err(why),
     }
 }
 
-enum JoinResponse {
-    Status(MemberStatus),
-    Leader(LeaderHint),
-}
-
 /// Sends a join request to one node.
-async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -> Result<JoinResponse, String> {
+async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -> Result<Outcome, String> {
     let client = core.peers.dial(address, core.member_key(node));
     let mut client = client.map_err(|e| e.to_string())?;
     let request = JoinRequest {
@@ -143,16 +135,7 @@ async fn send_join(core: &RaftGroup, address: &str, node: u64, kind: JoinKind) -
     let reply = tokio::time::timeout(JOIN_TIMEOUT, client.join(request)).await;
     let reply = reply.map_err(|_| format!("no answer within {} ms", JOIN_TIMEOUT.as_millis()))?;
     let reply = reply.map_err(|status| describe_status(&status))?;
-    match reply.into_inner().outcome {
-        Some(Outcome::Joined(_)) => Ok(JoinResponse::Status(MemberStatus::Member)),
-        Some(Outcome::Removed(_)) => Ok(JoinResponse::Status(MemberStatus::Removed)),
-        Some(Outcome::NotLeader(not)) => match not.leader {
-            Some(leader) => Ok(JoinResponse::Leader(leader)),
-            None => Err("no leader is known there".to_owned()),
-        },
-        Some(Outcome::Refused(why)) => Err(why),
-        None => Err("an empty answer".to_owned()),
-    }
+    reply.into_inner().outcome.ok_or_else(|| "an empty answer".to_owned())
 }
 
 /// Handles a join request. Only a leader can add the node or update its address. The certificate has proved which key the node has.
@@ -186,7 +169,7 @@ async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) ->
 }
 
 /// Adds the node, or updates its address. The node must answer at this address under its own id, and with its key if that is known.
-async fn add_or_update_member(
+pub(crate) async fn add_or_update_member(
     core: &RaftGroup,
     node: u64,
     peer_address: &str,
@@ -283,11 +266,6 @@ async fn query_own_membership(core: &RaftGroup) -> Result<MemberStatus, String> 
         }
     }
     Err(failures.join("; "))
-}
-
-/// See [`crate::Replica::add_learner`].
-pub(crate) async fn add_learner(core: &RaftGroup, node: NodeId, peer_address: &str) -> Result<(), RaftError> {
-    add_or_update_member(core, node.0, peer_address, core.member_key(node.0)).await
 }
 
 /// Changes the voters. With `retain`, those that lose their vote stay as learners; otherwise they are removed.

@@ -195,61 +195,55 @@ impl RaftLogStorage<TypeConfig> for Log {
 ///
 /// Memory is bounded by the number of entries in the log, which the purge limits.
 #[derive(Clone, Default)]
-pub(crate) struct EntrySizes(Arc<Mutex<EntrySizesInner>>);
-
-#[derive(Default)]
-struct EntrySizesInner {
-    /// Index, and total bytes up to it since the start of the process.
-    sums: VecDeque<(u64, u64)>,
+pub(crate) struct EntrySizes {
+    /// For each entry: its index, and the total bytes up to it since the start of the process.
+    sums: Arc<Mutex<VecDeque<(u64, u64)>>>,
 }
 
 impl EntrySizes {
     fn record_append(&self, records: &[(u64, Bytes)]) {
-        let mut inner = self.0.lock();
+        let mut sums = self.sums.lock();
         for (index, record) in records {
-            let before = inner.sums.back().map_or(0, |(_, sum)| *sum);
-            inner.sums.push_back((*index, before + record.len() as u64));
+            let before = sums.back().map_or(0, |(_, sum)| *sum);
+            sums.push_back((*index, before + record.len() as u64));
         }
     }
 
     fn record_truncation(&self, last: Option<u64>) {
-        let mut inner = self.0.lock();
-        while inner.sums.back().is_some_and(|(index, _)| last.is_none_or(|last| *index > last)) {
-            inner.sums.pop_back();
+        let mut sums = self.sums.lock();
+        while sums.back().is_some_and(|(index, _)| last.is_none_or(|last| *index > last)) {
+            sums.pop_back();
         }
     }
 
     fn record_purge(&self, upto: u64) {
-        let mut inner = self.0.lock();
+        let mut sums = self.sums.lock();
         // Keep one sum as the base for the entries after it.
-        while inner.sums.len() > 1 && inner.sums.front().is_some_and(|(index, _)| *index < upto) {
-            inner.sums.pop_front();
+        while sums.len() > 1 && sums.front().is_some_and(|(index, _)| *index < upto) {
+            sums.pop_front();
         }
     }
 
     /// Returns the size of the entries after `index`, as far as this process appended them.
     pub(crate) fn bytes_after(&self, index: u64) -> u64 {
-        let inner = self.0.lock();
-        let all = inner.sums.back().map_or(0, |(_, sum)| *sum);
-        let at = inner.sums.partition_point(|(i, _)| *i <= index);
-        let upto = match at {
-            0 => 0,
-            at => inner.sums.get(at - 1).map_or(0, |(_, sum)| *sum),
-        };
+        let sums = self.sums.lock();
+        let all = sums.back().map_or(0, |(_, sum)| *sum);
+        let at = sums.partition_point(|(i, _)| *i <= index);
+        let upto = at.checked_sub(1).map_or(0, |last| sums[last].1);
         all.saturating_sub(upto)
     }
 
     /// Returns the lowest index from which the entries up to `upto` have at most `bytes`.
     pub(crate) fn first_index_within_bytes(&self, upto: u64, bytes: u64) -> u64 {
-        let inner = self.0.lock();
-        let end = inner.sums.partition_point(|(i, _)| *i <= upto);
-        let Some((_, sum)) = end.checked_sub(1).and_then(|last| inner.sums.get(last)) else {
+        let sums = self.sums.lock();
+        let end = sums.partition_point(|(i, _)| *i <= upto);
+        let Some((_, sum)) = end.checked_sub(1).and_then(|last| sums.get(last)) else {
             // Written before this process started, so their size is unknown. Only the limit on entries applies.
             return 0;
         };
         let too_much = sum.saturating_sub(bytes);
-        let start = inner.sums.partition_point(|(_, s)| *s < too_much);
-        inner.sums.get(start).map_or(upto, |(index, _)| if too_much == 0 { 0 } else { (*index).min(upto) })
+        let start = sums.partition_point(|(_, s)| *s < too_much);
+        sums.get(start).map_or(upto, |(index, _)| if too_much == 0 { 0 } else { (*index).min(upto) })
     }
 }
 

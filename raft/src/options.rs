@@ -10,7 +10,6 @@ use sched_core::tables::StagedView;
 use sched_core::{StorageFault, Timestamp};
 use sched_storage::StateView;
 use std::collections::hash_map::RandomState;
-use std::fmt;
 use std::hash::BuildHasher;
 use std::io::Write;
 use std::ops::Range;
@@ -209,21 +208,4 @@ fn log_and_exit(fatal: &FatalError) {
         let _ = writeln!(std::io::stderr(), "fatal: {fatal}");
     }
     std::process::exit(FATAL_EXIT_CODE);
-}
-
-impl fmt::Debug for Options {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Options")
-            .field("peer_advertise", &self.peer_advertise)
-            .field("client_advertise", &self.client_advertise)
-            .field("initial_cluster", &self.initial_cluster)
-            .field("join", &self.join)
-            .field("heartbeat_ms", &self.heartbeat_ms)
-            .field("election_timeout_ms_min", &self.election_timeout_ms_min)
-            .field("election_timeout_ms_max", &self.election_timeout_ms_max)
-            .field("snapshot_entries", &self.snapshot_entries)
-            .field("in_flight_entries_max", &self.in_flight_entries_max)
-            .field("in_flight_items_max", &self.in_flight_items_max)
-            .finish_non_exhaustive()
-    }
 }

@@ -2,11 +2,9 @@
 
 use crate::core::RaftGroup;
 use crate::error::ProposeError;
-use crate::net::wire;
 use crate::role::{Leader, Role};
 use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
-use openraft::raft::linearizable_read::LinearizeState;
 use sched_core::NodeId;
 use sched_proto::peer::read_index_reply::Outcome;
 use sched_proto::peer::{NotLeader, ReadIndexRequest};
@@ -155,19 +153,11 @@ async fn request_read_index(core: &RaftGroup, role: &Role, forward: bool) -> Res
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     let fresh = LinearizerOption::new(Some(Duration::ZERO), true).with_wait_timeout(limit);
     match core.raft.get_read_linearizer(fresh).await {
-        Ok(linearizer) => Ok(read_index(&linearizer)),
-        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(not_leader_error(core)),
+        Ok(linearizer) => Ok(Some(linearizer.read_log_id().index())),
+        Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(_))) => Err(core.not_leader_error()),
         Err(RaftError::APIError(_)) => Err(ProposeError::NotLeader { leader: None }),
         Err(RaftError::Fatal(_)) => Err(ProposeError::Stopped),
     }
-}
-
-fn read_index(state: &LinearizeState<crate::types::TypeConfig>) -> ReadIndex {
-    Some(state.read_log_id().index())
-}
-
-fn not_leader_error(core: &RaftGroup) -> ProposeError {
-    ProposeError::NotLeader { leader: core.leader().filter(|leader| leader.node != NodeId(core.node)) }
 }
 
 async fn request_read_index_from_leader(core: &RaftGroup, leader: &Leader) -> Result<ReadIndex, ProposeError> {
@@ -176,7 +166,7 @@ async fn request_read_index_from_leader(core: &RaftGroup, leader: &Leader) -> Re
     let mut peer = core.peers.get(leader.node.0).ok_or_else(unknown)?;
     let reply = peer.control.read_index(ReadIndexRequest { route: Some(route) }).await;
     match reply.map_err(|_| unknown())?.into_inner().outcome {
-        Some(Outcome::Read(read)) => Ok(read.last.as_ref().map(|last| wire::decode_log_id(last).index())),
+        Some(Outcome::Read(read)) => Ok(read.last.map(|last| last.index)),
         Some(Outcome::NotLeader(NotLeader { leader: Some(hint) })) => Err(ProposeError::NotLeader {
             leader: Some(Leader {
                 node: NodeId(hint.node),

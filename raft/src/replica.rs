@@ -233,7 +233,29 @@ impl Replica {
 
     /// Returns the metrics of this replica.
     pub fn metrics(&self) -> Metrics {
-        metrics(&self.core)
+        let core = &self.core;
+        let raft = core.raft.metrics();
+        let raft = raft.borrow_watched();
+        let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index());
+        let role = core.roles.borrow();
+        let log = core.log_store.stats();
+        let mut metrics = Metrics {
+            term: raft.current_term,
+            leading: role.leading,
+            last_log_index: raft.last_log_index.unwrap_or(0),
+            committed_index: index(&raft.cluster_committed),
+            applied_index: core.board.applied().index,
+            snapshot_index: index(&raft.snapshot),
+            purged_index: index(&raft.purged),
+            quorum_age_ms: raft.last_quorum_acked.as_ref().map(|at| at.elapsed().as_millis() as u64),
+            lease_ms: core.timers.lease().as_millis() as u64,
+            waiting_items: core.queue.queued_items() as u64,
+            log_syncs: log.syncs,
+            log_sync_ns: log.write_ns,
+            ..Metrics::default()
+        };
+        core.board.counters.copy_to(&mut metrics);
+        metrics
     }
 
     /// Subscribes to the effects of each batch applied on this node. A slow receiver misses some, which is harmless: effects are only
@@ -257,7 +279,7 @@ impl Replica {
     /// # Errors
     /// This node does not lead, the address belongs to another node, or the change was not committed.
     pub async fn add_learner(&self, node: NodeId, peer_address: String) -> Result<(), RaftError> {
-        join::add_learner(&self.core, node, &peer_address).await
+        join::add_or_update_member(&self.core, node.0, &peer_address, self.core.member_key(node.0)).await
     }
 
     /// Replaces the set of voters. Each must be a member already. Former voters stay as learners.
@@ -499,31 +521,6 @@ pub(crate) fn members(core: &RaftGroup) -> Vec<Member> {
 /// very high one.
 fn lag_entries(matched: Option<u64>, last: Option<u64>) -> Option<u64> {
     Some(last?.saturating_sub(matched?))
-}
-
-fn metrics(core: &RaftGroup) -> Metrics {
-    let raft = core.raft.metrics();
-    let raft = raft.borrow_watched();
-    let index = |id: &Option<crate::types::LogId>| id.map_or(0, |id| id.index());
-    let role = core.roles.borrow();
-    let log = core.log_store.stats();
-    let mut metrics = Metrics {
-        term: raft.current_term,
-        leading: role.leading,
-        last_log_index: raft.last_log_index.unwrap_or(0),
-        committed_index: index(&raft.cluster_committed),
-        applied_index: core.board.applied().index,
-        snapshot_index: index(&raft.snapshot),
-        purged_index: index(&raft.purged),
-        quorum_age_ms: raft.last_quorum_acked.as_ref().map(|at| at.elapsed().as_millis() as u64),
-        lease_ms: core.timers.lease().as_millis() as u64,
-        waiting_items: core.queue.queued_items() as u64,
-        log_syncs: log.syncs,
-        log_sync_ns: log.write_ns,
-        ..Metrics::default()
-    };
-    core.board.counters.copy_to(&mut metrics);
-    metrics
 }
 
 #[cfg(test)]

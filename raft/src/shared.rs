@@ -77,10 +77,10 @@ pub(crate) struct ApplyPublisher {
 impl ApplyPublisher {
     pub(crate) fn new() -> Self {
         Self {
-            applied: Arc::new(watch::Sender::new(AppliedPosition::default())),
+            applied: Arc::default(),
             removed: Arc::default(),
             effects: broadcast::Sender::new(EFFECT_BATCHES_MAX),
-            counters: Arc::new(Counters::default()),
+            counters: Arc::default(),
         }
     }
 

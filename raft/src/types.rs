@@ -124,10 +124,7 @@ pub(crate) struct LogEntry {
 impl LogEntry {
     /// Returns the entry decoded from `record`.
     pub(crate) fn from_record(id: LogId, payload: Payload, record: Bytes) -> Self {
-        let kept = OnceLock::new();
-        // Cannot fail: the cell is new.
-        let _ = kept.set(record);
-        Self { leader: *id.committed_leader_id(), index: id.index(), payload, record: kept }
+        Self { record: OnceLock::from(record), ..Self::new(id, payload) }
     }
 
     /// Returns the record, encoded on first use.

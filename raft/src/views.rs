@@ -3,7 +3,7 @@
 //! Each call needs a few small records: the token of its caller, the settings, the rules of a namespace. Between two batches they are the
 //! same for all calls. So the shared view reads each of them once, and a call neither locks the database for a view of its own nor reads it.
 
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::StorageFault;
 use sched_core::tables::{Pair, Table, View};
 use sched_storage::{StateStore, StateView};
@@ -29,13 +29,9 @@ impl TablesWithSharedView {
         &*self.state
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Arc<ViewCache>>> {
-        self.shared.lock()
-    }
-
     /// Returns the shared view. It shows all changes that were complete before the call.
     pub(crate) fn shared_view(&self) -> StateView {
-        let mut shared = self.lock();
+        let mut shared = self.shared.lock();
         let view = shared.get_or_insert_with(|| Arc::new(ViewCache::new(self.state.view())));
         Box::new(SharedView(view.clone()))
     }
@@ -51,7 +47,7 @@ impl TablesWithSharedView {
 
     /// Lets the next call get a new view. Callers that have the old one keep it.
     fn invalidate_shared_view(&self) {
-        let old = self.lock().take();
+        let old = self.shared.lock().take();
         // Without the lock, because the database is locked to drop a view.
         drop(old);
     }
@@ -71,16 +67,12 @@ impl ViewCache {
         Self { view, records: Mutex::default() }
     }
 
-    fn records(&self) -> MutexGuard<'_, BTreeMap<Table, Records>> {
-        self.records.lock()
-    }
-
     fn get_cached(&self, table: Table, key: &[u8]) -> Option<Option<Vec<u8>>> {
-        self.records().get(&table)?.get(key).cloned()
+        self.records.lock().get(&table)?.get(key).cloned()
     }
 
     fn insert_cached(&self, table: Table, key: &[u8], value: Option<Vec<u8>>) {
-        let mut tables = self.records();
+        let mut tables = self.records.lock();
         let records = tables.entry(table).or_default();
         if records.len() < CACHED_RECORDS_MAX {
             records.insert(key.to_vec(), value);

@@ -119,18 +119,7 @@ pub(crate) async fn watch_fatal_error(core: Arc<RaftGroup>) {
         () = core.stop.cancelled() => return,
     }
     let state = core.raft.metrics().borrow_watched().running_state.clone();
-    report_fatal_error(&core, &state.err().map_or_else(|| "its task ended".to_owned(), |error| error.to_string()));
-}
-
-/// Waits for [`LOG_SIZE_CHECK_INTERVAL`]. Changes meanwhile are seen after it. Returns false when the replica stops.
-async fn sleep_check_interval(core: &RaftGroup) -> bool {
-    tokio::select! {
-        () = tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL) => true,
-        () = core.stop.cancelled() => false,
-    }
-}
-
-fn report_fatal_error(core: &RaftGroup, reported: &str) {
+    let reported = state.err().map_or_else(|| "its task ended".to_owned(), |error| error.to_string());
     if core.stop.is_cancelled() {
         return;
     }
@@ -170,8 +159,9 @@ pub(crate) async fn limit_log_size(core: Arc<RaftGroup>) {
         if due && core.raft.trigger().purge_log(upto.min(snapshot)).await.is_err() {
             return;
         }
-        if !sleep_check_interval(&core).await {
-            return;
+        tokio::select! {
+            () = tokio::time::sleep(LOG_SIZE_CHECK_INTERVAL) => {}
+            () = core.stop.cancelled() => return,
         }
         tokio::select! {
             changed = applied.changed() => if changed.is_err() { return },

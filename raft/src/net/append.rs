@@ -148,7 +148,7 @@ where
             let may_send = has_room && (has_entries || is_quiet) && self.input.is_some();
             tokio::select! {
                 reply = self.inbound.next() => return Some(self.handle_reply(reply)),
-                request = next_input(&mut self.input), if may_send => self.send(request),
+                request = async { self.input.as_mut()?.next().await }, if may_send => self.send(request),
                 changed = self.log_end.changed(), if !has_entries && !is_quiet => changed.ok()?,
                 () = tokio::time::sleep_until(wake_at), if !is_quiet => if oldest.is_some() {
                     return Some(Err(timeout(REPLY_TIMEOUT)));
@@ -208,13 +208,6 @@ where
         self.bytes -= sent.bytes;
         self.replied_at = Instant::now();
         wire::decode_append_reply(reply, sent.previous, sent.last).map_err(|e| status_to_rpc_error(&e))
-    }
-}
-
-async fn next_input<S: Stream + Unpin>(input: &mut Option<S>) -> Option<S::Item> {
-    match input {
-        Some(input) => input.next().await,
-        None => None,
     }
 }
 

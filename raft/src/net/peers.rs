@@ -44,15 +44,10 @@ pub(crate) struct Peers {
 
 impl Peers {
     pub(crate) fn new(me: u64, group: u32, cluster: Option<[u8; 16]>, network: Arc<dyn Network>) -> Arc<Self> {
-        let known = OnceLock::new();
-        if let Some(cluster) = cluster {
-            // Cannot fail: the cell is new.
-            let _ = known.set(cluster);
-        }
         Arc::new(Self {
             me,
             group,
-            cluster: known,
+            cluster: cluster.map(OnceLock::from).unwrap_or_default(),
             network,
             peers: Mutex::new(BTreeMap::new()),
             acked: AckedPositions::default(),

@@ -2,7 +2,7 @@
 //! retries forever, so repeated log lines are suppressed.
 
 use crate::types::MemberInfo;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::NodeId;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -23,13 +23,9 @@ pub(crate) struct Refusals {
 }
 
 impl Refusals {
-    fn lock_reasons(&self) -> MutexGuard<'_, BTreeMap<u64, String>> {
-        self.known.lock()
-    }
-
     /// Records that a member refused a message.
     pub(crate) fn record(&self, member: u64, address: &str, why: &str) {
-        self.lock_reasons().insert(member, why.to_owned());
+        self.known.lock().insert(member, why.to_owned());
         if self.logged.should_log(member) {
             tracing::warn!(member, address, why, "a member refuses this node's messages");
         }
@@ -37,17 +33,17 @@ impl Refusals {
 
     /// Records that a member accepted a message.
     pub(crate) fn clear(&self, member: u64) {
-        self.lock_reasons().remove(&member);
+        self.known.lock().remove(&member);
     }
 
     /// Returns why a member currently refuses this node.
     pub(crate) fn reason(&self, member: u64) -> Option<String> {
-        self.lock_reasons().get(&member).cloned()
+        self.known.lock().get(&member).cloned()
     }
 
     /// Forgets nodes that are no longer members.
     pub(crate) fn retain_members(&self, members: &BTreeMap<u64, MemberInfo>) {
-        self.lock_reasons().retain(|member, _| members.contains_key(member));
+        self.known.lock().retain(|member, _| members.contains_key(member));
     }
 }
 

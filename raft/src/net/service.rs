@@ -50,6 +50,13 @@ impl Service {
         Self { core: Arc::downgrade(core), receiving: Arc::new(Semaphore::new(1)) }
     }
 
+    /// Returns the replica and the message of a call, after checking the route and the sender of the message.
+    fn accept<T>(&self, request: Request<T>, route: fn(&T) -> &Option<Route>) -> Result<(Arc<RaftGroup>, T), Status> {
+        let (core, remote) = (self.core()?, request_remote(&request)?);
+        check_route_and_sender(&core, &remote, route(request.get_ref()).as_ref())?;
+        Ok((core, request.into_inner()))
+    }
+
     fn core(&self) -> Result<Arc<RaftGroup>, Status> {
         let core = self.core.upgrade().filter(|core| !core.stop.is_cancelled());
         core.ok_or_else(|| Status::unavailable("the node is stopping"))
@@ -109,10 +116,6 @@ fn fatal_status(error: &Fatal<crate::types::TypeConfig>) -> Status {
     Status::unavailable(format!("consensus has stopped on this node: {error}"))
 }
 
-fn raft_error_status(error: &impl std::fmt::Display) -> Status {
-    Status::unavailable(format!("consensus: {error}"))
-}
-
 fn to_leader_hint(core: &RaftGroup, leader: Leader) -> LeaderHint {
     let term = core.roles.borrow().term;
     LeaderHint { node: leader.node.0, peer_address: leader.peer_address, client_address: leader.client_address, term }
@@ -158,9 +161,7 @@ impl peer::peer_server::Peer for Service {
     }
 
     async fn append(&self, request: Request<AppendRequest>) -> Result<Response<AppendReply>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
-        let request = request.into_inner();
-        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let (core, request) = self.accept(request, |request| &request.route)?;
         let append = wire::decode_append_request(request)?;
         core.leader_contacts.fetch_add(1, Ordering::Relaxed);
         core.timers.record_leader_contact(&append.vote);
@@ -184,9 +185,7 @@ impl peer::peer_server::Peer for Service {
     }
 
     async fn vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
-        let request = request.into_inner();
-        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let (core, request) = self.accept(request, |request| &request.route)?;
         let is_transfer = request.transfer;
         let mut request = wire::decode_vote_request(&request)?;
         if !is_transfer && core.timers.has_leader() {
@@ -194,14 +193,12 @@ impl peer::peer_server::Peer for Service {
         }
         // All that this changes is that openraft's own, longer lease does not count.
         request.leadership_transfer_from = core.timers.vote();
-        let reply = core.raft.vote(request).await.map_err(|e| raft_error_status(&e))?;
+        let reply = core.raft.vote(request).await.map_err(|e| Status::unavailable(format!("consensus: {e}")))?;
         Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
 
     async fn pre_vote(&self, request: Request<VoteRequest>) -> Result<Response<VoteReply>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
-        let request = request.into_inner();
-        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let (core, request) = self.accept(request, |request| &request.route)?;
         let reply = election::answer_pre_vote(&core, &wire::decode_vote_request(&request)?);
         Ok(Response::new(wire::encode_vote_reply(&reply)))
     }
@@ -210,9 +207,7 @@ impl peer::peer_server::Peer for Service {
         &self,
         request: Request<TransferLeaderRequest>,
     ) -> Result<Response<TransferLeaderReply>, Status> {
-        let (core, remote) = (self.core()?, request_remote(&request)?);
-        let request = request.into_inner();
-        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let (core, request) = self.accept(request, |request| &request.route)?;
         let result = core
             .raft
             .handle_transfer_leader(wire::decode_transfer_request(&request)?)
@@ -235,9 +230,7 @@ impl peer::peer_server::Peer for Service {
 
     async fn read_index(&self, request: Request<ReadIndexRequest>) -> Result<Response<ReadIndexReply>, Status> {
         use peer::read_index_reply::Outcome;
-        let (core, remote) = (self.core()?, request_remote(&request)?);
-        let request = request.into_inner();
-        check_route_and_sender(&core, &remote, request.route.as_ref())?;
+        let (core, _) = self.accept(request, |request| &request.route)?;
         let outcome = match reads::read_index_for_peer(&core).await {
             Ok(index) => {
                 // Only the index matters: up to a committed index, all nodes apply the same entries.

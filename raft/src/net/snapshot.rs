@@ -7,9 +7,7 @@ use crate::types::Vote;
 use openraft::errors::{NetworkError, RPCError};
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{Route, SnapshotChunk, SnapshotHead, SnapshotPart};
-use sched_storage::{
-    Manifest, RateLimiter, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StorageError, offload,
-};
+use sched_storage::{Manifest, RateLimiter, ReceivedSnapshot, SnapshotReader, Snapshots, StorageError, offload};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -28,8 +26,6 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(15);
 /// Time for the receiver to hash, sync and install the snapshot after the last chunk. This runs at disk speed, and the tables have a few
 /// GiB at most.
 const INSTALL_TIMEOUT: Duration = Duration::from_secs(300);
-/// Maximum number of files in a snapshot.
-const FILES_MAX: usize = 100_000;
 
 /// Sends a stored snapshot and returns the receiver's vote.
 pub(crate) async fn send(
@@ -109,13 +105,9 @@ async fn send_parts(
     Ok(())
 }
 
-/// Decodes the manifest in a snapshot head.
+/// Decodes the manifest in a snapshot head. Decoding checks the names, sizes and number of its files.
 pub(crate) fn decode_manifest(head: &SnapshotHead) -> Result<Manifest, Status> {
-    let manifest = Manifest::decode(&head.manifest).map_err(|e| Status::invalid_argument(format!("manifest: {e}")))?;
-    if manifest.files.len() > FILES_MAX {
-        return Err(Status::invalid_argument(format!("{} files exceed {FILES_MAX}", manifest.files.len())));
-    }
-    Ok(manifest)
+    Manifest::decode(&head.manifest).map_err(|e| Status::invalid_argument(format!("manifest: {e}")))
 }
 
 /// Returns the next part of a snapshot. Fails if the sender has stalled.
@@ -143,18 +135,9 @@ pub(crate) async fn receive(
         };
         let name = files.get(chunk.file as usize).map(|file| file.name.clone());
         let name = name.ok_or_else(|| Status::invalid_argument(format!("there is no file {}", chunk.file)))?;
-        writer = run_blocking(move || write_snapshot_chunk(writer, &name, &chunk)).await?;
+        writer = run_blocking(move || writer.write_chunk(&name, chunk.offset, &chunk.data).map(|()| writer)).await?;
     }
     run_blocking(move || writer.finish()).await
-}
-
-fn write_snapshot_chunk(
-    mut writer: Box<dyn SnapshotWriter>,
-    name: &str,
-    chunk: &SnapshotChunk,
-) -> Result<Box<dyn SnapshotWriter>, StorageError> {
-    writer.write_chunk(name, chunk.offset, &chunk.data)?;
-    Ok(writer)
 }
 
 /// Runs blocking work on its own thread. Errors refuse the transfer and are not fatal: no data of this node was changed yet.

@@ -17,17 +17,16 @@ mod queue;
 use crate::core::RaftGroup;
 use crate::error::ProposeError;
 use crate::role::Role;
-use crate::shared::Counters;
 use crate::types::{EncodedCommands, ProposalCallback, TypeConfig};
 pub use fair::{FairQueue, Ticket};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
 use queue::{Proposal, ProposalGroup, RETRY_AFTER_MS};
 pub(crate) use queue::{ProposalSource, Queue};
+use sched_core::Timestamp;
 use sched_core::codec::{self, EncodedItem};
 use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
-use sched_core::{Rejection, Timestamp};
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,7 +62,7 @@ pub(crate) async fn propose(
     items: Vec<CommandWithOrigin>,
 ) -> Vec<ProposeResult> {
     if !core.is_leader() {
-        let error = if core.stop.is_cancelled() { ProposeError::Stopped } else { not_leader_error(core) };
+        let error = if core.stop.is_cancelled() { ProposeError::Stopped } else { core.not_leader_error() };
         return vec![Err(error); items.len()];
     }
     let deadline = tokio::time::Instant::now() + Duration::from_millis(core.options.propose_timeout_ms);
@@ -75,12 +74,12 @@ pub(crate) async fn propose(
     };
     // Queue all parts before waiting for the first, so that they end up in adjacent entries.
     let parts = split_into_parts(items, part_items_max).into_iter();
-    let parts: Vec<ProposalPartState> = parts.map(|part| enqueue(core, lane, part)).collect();
+    let parts: Vec<_> = parts.map(|(items, bytes)| (items.len(), enqueue(core, lane, items, bytes))).collect();
     core.queue.notify_proposer(lane).await;
-    for part in parts {
-        match part {
-            ProposalPartState::Refused(items, error) => answers.extend(std::iter::repeat_n(Err(error), items)),
-            ProposalPartState::Waiting(items, ticket, reply) => match tokio::time::timeout_at(deadline, reply).await {
+    for (items, queued) in parts {
+        match queued {
+            Err(error) => answers.extend(std::iter::repeat_n(Err(error), items)),
+            Ok((ticket, reply)) => match tokio::time::timeout_at(deadline, reply).await {
                 Ok(Ok(part)) => answers.extend(part),
                 Ok(Err(_)) => answers.extend(unknown_outcome_errors(core, items, "the replica stopped")),
                 Err(_) if core.queue.withdraw(lane, ticket) => {
@@ -94,11 +93,6 @@ pub(crate) async fn propose(
         }
     }
     answers
-}
-
-enum ProposalPartState {
-    Refused(usize, ProposeError),
-    Waiting(usize, Ticket, oneshot::Receiver<Vec<ProposeResult>>),
 }
 
 /// Splits a caller's commands into parts of at most `part_items_max` that each fit one entry. A command too large for any entry gets its
@@ -121,20 +115,25 @@ fn split_into_parts(items: Vec<CommandWithOrigin>, part_items_max: usize) -> Vec
     parts
 }
 
-fn enqueue(core: &RaftGroup, lane: ProposalSource, (items, bytes): (Vec<EncodedItem>, usize)) -> ProposalPartState {
+fn enqueue(
+    core: &RaftGroup,
+    lane: ProposalSource,
+    items: Vec<EncodedItem>,
+    bytes: usize,
+) -> Result<(Ticket, oneshot::Receiver<Vec<ProposeResult>>), ProposeError> {
     let count = items.len();
     if bytes > COMMAND_BYTES_MAX {
-        return ProposalPartState::Refused(count, ProposeError::TooLarge { bytes, bytes_max: COMMAND_BYTES_MAX });
+        return Err(ProposeError::TooLarge { bytes, bytes_max: COMMAND_BYTES_MAX });
     }
     let (reply, answer) = oneshot::channel();
     match core.queue.push(lane, Proposal { items, bytes, reply }) {
         Ok(ticket) => {
             core.board.counters.proposed_items.add(count);
-            ProposalPartState::Waiting(count, ticket, answer)
+            Ok((ticket, answer))
         }
         Err(error) => {
             core.board.counters.overloaded.add(1);
-            ProposalPartState::Refused(count, error)
+            Err(error)
         }
     }
 }
@@ -142,11 +141,6 @@ fn enqueue(core: &RaftGroup, lane: ProposalSource, (items, bytes): (Vec<EncodedI
 fn unknown_outcome_errors(core: &RaftGroup, items: usize, reason: &str) -> impl Iterator<Item = ProposeResult> + use<> {
     core.board.counters.unknown.add(items);
     std::iter::repeat_n(Err(ProposeError::Unknown { reason: reason.to_owned() }), items)
-}
-
-fn not_leader_error(core: &RaftGroup) -> ProposeError {
-    let leader = core.leader().filter(|leader| leader.node.0 != core.node);
-    ProposeError::NotLeader { leader }
 }
 
 /// Proposes queued commands until the replica stops.
@@ -201,7 +195,7 @@ async fn wait_refusing_on_leadership_loss<T>(
             changed = roles.changed() => {
                 changed.ok()?;
                 if !core.is_leader() {
-                    core.queue.refuse_all(&not_leader_error(core));
+                    core.queue.refuse_all(&core.not_leader_error());
                 }
             }
             () = core.stop.cancelled() => return None,
@@ -213,7 +207,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
     let core = in_flight.core.clone();
     let ProposalGroup { items, callers, .. } = group;
     let Ok(leader) = core.raft.as_leader() else {
-        return refuse_callers(callers, &not_leader_error(&core));
+        return refuse_callers(callers, &core.not_leader_error());
     };
     let commands = EncodedCommands(codec::encode_entry(leader.term(), stamp, &items).into());
     drop(items);
@@ -242,43 +236,34 @@ fn answer_callers(
     let replies = match outcome {
         Ok(response) => response.data.0,
         Err(ClientWriteError::ForwardToLeader(_) | ClientWriteError::PreconditionFailed(_)) => {
-            return refuse_callers(callers, &not_leader_error(core));
+            return refuse_callers(callers, &core.not_leader_error());
         }
         Err(ClientWriteError::LogEntryDiscarded(_)) => {
-            return answer_with_unknown_outcome(
-                &core.board.counters,
-                callers,
-                "the leader changed while the command was in flight",
-            );
+            return answer_with_unknown_outcome(core, callers, "the leader changed while the command was in flight");
         }
         Err(ClientWriteError::ChangeMembershipError(_)) => {
-            return answer_with_unknown_outcome(
-                &core.board.counters,
-                callers,
-                "the replica stopped while the command was in flight",
-            );
+            return answer_with_unknown_outcome(core, callers, "the replica stopped while the command was in flight");
         }
     };
     let expected: usize = callers.iter().map(|(items, _)| items).sum();
     if replies.len() != expected {
         // Should not happen, as apply answers each item of an entry. If it does, no caller may get another's answer.
-        return answer_with_unknown_outcome(&core.board.counters, callers, "the answer was lost");
+        return answer_with_unknown_outcome(core, callers, "the answer was lost");
     }
     let mut replies = replies.into_iter();
     for (items, reply) in callers {
-        let answers =
-            replies.by_ref().take(items).map(|reply: Result<Reply, Rejection>| reply.map_err(ProposeError::from));
+        let answers = replies.by_ref().take(items).map(|reply| reply.map_err(ProposeError::from));
         // The caller may have given up.
         let _ = reply.send(answers.collect());
     }
 }
 
 fn answer_with_unknown_outcome(
-    counters: &Counters,
+    core: &RaftGroup,
     callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
     reason: &str,
 ) {
     let error = ProposeError::Unknown { reason: reason.to_owned() };
-    counters.unknown.add(callers.iter().map(|(items, _)| items).sum());
+    core.board.counters.unknown.add(callers.iter().map(|(items, _)| items).sum());
     refuse_callers(callers, &error);
 }

@@ -101,7 +101,8 @@ impl Queue {
         if (full || greedy) && !queue.proposals.is_empty() {
             return Err(ProposeError::Overloaded { waiting: queue.items, retry_after_ms: RETRY_AFTER_MS });
         }
-        (queue.items, queue.bytes) = (items, bytes);
+        queue.items = items;
+        queue.bytes = bytes;
         Ok(queue.proposals.push(origin, proposal.cost(), proposal))
     }
 
@@ -269,7 +270,8 @@ impl PerSourceQueue {
     }
 
     fn drain(&mut self) -> impl Iterator<Item = Proposal> + use<> {
-        (self.items, self.bytes) = (0, 0);
+        self.items = 0;
+        self.bytes = 0;
         self.proposals.drain()
     }
 }

@@ -72,16 +72,12 @@ impl Identity {
     }
 
     pub(super) fn cluster_fingerprint(&self) -> Fingerprint {
-        self.current_credentials().cluster
+        self.0.current.read().cluster
     }
 
     /// Returns which server to trust, and the certificate to show to it.
     pub(super) fn dial_credentials(&self, key: Option<KeyHash>) -> (TrustAnchor, Arc<NodeCertificate>) {
-        let CurrentCredentials { cluster, certificate } = self.current_credentials();
+        let CurrentCredentials { cluster, certificate } = self.0.current.read().clone();
         (key.map_or(TrustAnchor::Cluster(cluster), TrustAnchor::Node), certificate)
-    }
-
-    fn current_credentials(&self) -> CurrentCredentials {
-        self.0.current.read().clone()
     }
 }
