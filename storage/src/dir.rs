@@ -1,6 +1,6 @@
 //! The data folder: layout, identity and the lock against concurrent use by another process.
 
-use crate::error::{REMEDY_REJOIN, Result, StorageError};
+use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{LogStore, RaftGroupStorage, StateStore, Storage};
 use crate::log::RocksLog;
@@ -340,7 +340,7 @@ fn restrict_to_owner(path: &Path) -> Result<()> {
 fn lock(path: &Path) -> Result<Lock> {
     let file = path.join(LOCK);
     let lock = OpenOptions::new().create(true).truncate(false).write(true).open(&file);
-    let lock = lock.map_err(|e| StorageError::io(&file, "open", e))?;
+    let lock = lock.context(&file, "open")?;
     match lock.try_lock() {
         Ok(()) => Ok(Lock { file: Some(lock), on_release: Mutex::default() }),
         Err(TryLockError::WouldBlock) => Err(StorageError::InUse { path: path.to_owned() }),
@@ -379,7 +379,7 @@ fn create_identity(dir: &Path) -> Result<Identity> {
             return Err(StorageError::precondition_violated(dir, problem));
         }
     }
-    let random = getrandom::u64().map_err(|e| StorageError::io(&path, "generate a random node id", e.into()))?;
+    let random = getrandom::u64().context(&path, "generate a random node id")?;
     // Zero is reserved, so that an unset field never refers to a node.
     let identity = Identity { format: FORMAT_VERSION, node: NodeId((random >> 1).max(1)), cluster: None };
     files::replace_file_atomically(&path, &codec::encode(Kind::Identity, &identity))?;

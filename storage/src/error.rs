@@ -82,7 +82,7 @@ pub enum StorageError {
 }
 
 /// Result of storage operations.
-pub(crate) type Result<T> = std::result::Result<T, StorageError>;
+pub(crate) type Result<T, E = StorageError> = std::result::Result<T, E>;
 
 /// Remedy for a lost log or identity, and for everything that no other file of this node can replace. The peers have all data.
 pub(crate) const REMEDY_REJOIN: &str = "keep the folder for analysis, start this node with an empty data folder and add it to the cluster as a new member; the other members hold all acknowledged data; without other members, restore a backup";
@@ -123,6 +123,17 @@ impl StorageError {
             Self::Closed(first) => first.is_damage(),
             _ => false,
         }
+    }
+}
+
+/// Adds the file and the attempted operation to the error of an operating system call.
+pub(crate) trait IoContext<T> {
+    fn context(self, path: &Path, action: &'static str) -> Result<T>;
+}
+
+impl<T, E: Into<io::Error>> IoContext<T> for Result<T, E> {
+    fn context(self, path: &Path, action: &'static str) -> Result<T> {
+        self.map_err(|e| StorageError::io(path, action, e.into()))
     }
 }
 

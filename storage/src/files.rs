@@ -1,6 +1,6 @@
 //! Crash-safe file operations: write to a temporary file, sync, rename, sync the folder.
 
-use crate::error::{Result, StorageError};
+use crate::error::{IoContext, Result, StorageError};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::MetadataExt;
@@ -8,14 +8,14 @@ use std::path::{Path, PathBuf};
 
 /// Syncs a folder, so that created, renamed and removed names in it are durable.
 pub(crate) fn sync_dir(dir: &Path) -> Result<()> {
-    let file = File::open(dir).map_err(|e| StorageError::io(dir, "open folder", e))?;
-    file.sync_all().map_err(|e| StorageError::io(dir, "sync folder", e))
+    let file = File::open(dir).context(dir, "open folder")?;
+    file.sync_all().context(dir, "sync folder")
 }
 
 /// Syncs a file's contents.
 pub(crate) fn sync_file(path: &Path) -> Result<()> {
-    let file = File::open(path).map_err(|e| StorageError::io(path, "open", e))?;
-    file.sync_all().map_err(|e| StorageError::io(path, "sync", e))
+    let file = File::open(path).context(path, "open")?;
+    file.sync_all().context(path, "sync")
 }
 
 /// Durably creates a folder and its missing parents.
@@ -39,15 +39,15 @@ pub(crate) fn make_dir(dir: &Path) -> Result<()> {
 /// Replaces a small file atomically and durably. After a power failure it holds either the old or the new contents.
 pub(crate) fn replace_file_atomically(path: &Path, bytes: &[u8]) -> Result<()> {
     let temporary = path.with_extension("new");
-    let mut file = File::create(&temporary).map_err(|e| StorageError::io(&temporary, "create", e))?;
-    file.write_all(bytes).map_err(|e| StorageError::io(&temporary, "write", e))?;
-    file.sync_all().map_err(|e| StorageError::io(&temporary, "sync", e))?;
+    let mut file = File::create(&temporary).context(&temporary, "create")?;
+    file.write_all(bytes).context(&temporary, "write")?;
+    file.sync_all().context(&temporary, "sync")?;
     rename(&temporary, path)
 }
 
 /// Renames a file or folder durably.
 pub(crate) fn rename(from: &Path, to: &Path) -> Result<()> {
-    fs::rename(from, to).map_err(|e| StorageError::io(to, "rename to", e))?;
+    fs::rename(from, to).context(to, "rename to")?;
     to.parent().map_or(Ok(()), sync_dir)
 }
 
@@ -58,6 +58,17 @@ pub(crate) fn read_optional(path: &Path) -> Result<Option<Vec<u8>>> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(e) => Err(StorageError::io(path, "read", e)),
     }
+}
+
+/// Checks that a file exists and has this size. Otherwise it is damaged, and `remedy` says how to repair it.
+pub(crate) fn check_size(path: &Path, size: u64, remedy: &'static str) -> Result<()> {
+    let problem = match fs::metadata(path) {
+        Ok(found) if found.len() == size => return Ok(()),
+        Ok(found) => format!("size is {} bytes, expected {size}", found.len()),
+        Err(e) if e.kind() == io::ErrorKind::NotFound => "the file is missing".to_owned(),
+        Err(e) => return Err(StorageError::io(path, "read the file size", e)),
+    };
+    Err(StorageError::damaged(path, problem, remedy))
 }
 
 /// Removes a file if it exists.
@@ -85,10 +96,10 @@ pub(crate) fn has_hard_links(path: &Path) -> bool {
 
 /// Returns the sorted names of a folder's entries.
 pub(crate) fn list_names(dir: &Path) -> Result<Vec<String>> {
-    let entries = fs::read_dir(dir).map_err(|e| StorageError::io(dir, "list", e))?;
+    let entries = fs::read_dir(dir).context(dir, "list")?;
     let mut names = Vec::new();
     for entry in entries {
-        let entry = entry.map_err(|e| StorageError::io(dir, "list", e))?;
+        let entry = entry.context(dir, "list")?;
         names.push(entry.file_name().to_string_lossy().into_owned());
     }
     names.sort();

@@ -62,7 +62,7 @@ pub struct RaftGroupStorage {
 /// Callback for a write, called once: when the write is durable, or with the error that prevented it.
 ///
 /// Runs in the order of the writes. It must be quick and must not block.
-pub type WriteCallback = Box<dyn FnOnce(std::result::Result<(), StorageError>) + Send>;
+pub type WriteCallback = Box<dyn FnOnce(Result<(), StorageError>) + Send>;
 
 /// Completes when a write and all earlier ones are durable.
 pub type WriteFuture = Pin<Box<dyn Future<Output = Result<()>> + Send>>;

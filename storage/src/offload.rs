@@ -1,6 +1,6 @@
 //! Moves blocking work off the async threads.
 
-use crate::error::StorageError;
+use crate::error::{IoContext, StorageError};
 use std::path::Path;
 use std::{panic, thread};
 use tokio::runtime::{Handle, RuntimeFlavor};
@@ -38,7 +38,7 @@ pub(crate) fn run_at_low_priority<T: Send>(
         };
         let thread = thread::Builder::new().name("background".to_owned());
         let thread = thread.spawn_scoped(scope, lowered);
-        let thread = thread.map_err(|e| StorageError::io(folder, "start a thread for", e))?;
+        let thread = thread.context(folder, "start a thread for")?;
         thread.join().unwrap_or_else(|panic| panic::resume_unwind(panic))
     })
 }

@@ -2,8 +2,8 @@
 
 mod manifest;
 
-use crate::StorageOptions;
 use crate::error::{REMEDY_REJOIN, Result, StorageError};
+use crate::{StorageOptions, files};
 use rocksdb::{
     BlockBasedOptions, Cache, ColumnFamilyDescriptor, DB, DBCompactionStyle, DBCompressionType, DBRecoveryMode,
     ErrorKind, InfoLogger, LogLevel, LruCacheOptions, Options,
@@ -11,7 +11,6 @@ use rocksdb::{
 use sched_core::tables::Table;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
 
 /// Column family of log entries. The key is the big-endian index.
 pub(crate) const LOG_ENTRIES_COLUMN_FAMILY: &str = "log";
@@ -208,14 +207,7 @@ fn check_files(folder: &Path, db: DB, remedy: &'static str) -> Result<DB> {
     db.disable_file_deletions().map_err(|e| convert_open_error(folder, &e, remedy))?;
     let files = db.live_files().map_err(|e| convert_open_error(folder, &e, remedy))?;
     for file in files {
-        let path = folder.join(file.name.trim_start_matches('/'));
-        let problem = match fs::metadata(&path) {
-            Ok(found) if found.len() == file.size as u64 => continue,
-            Ok(found) => format!("size is {} bytes, expected {}", found.len(), file.size),
-            Err(e) if e.kind() == io::ErrorKind::NotFound => "the file is missing".to_owned(),
-            Err(e) => return Err(StorageError::io(&path, "read the file size", e)),
-        };
-        return Err(StorageError::damaged(&path, problem, remedy));
+        files::check_size(&folder.join(file.name.trim_start_matches('/')), file.size as u64, remedy)?;
     }
     db.enable_file_deletions().map_err(|e| convert_open_error(folder, &e, remedy))?;
     Ok(db)
@@ -252,11 +244,10 @@ pub(crate) fn convert_error(
 fn convert_open_error(folder: &Path, e: &rocksdb::Error, remedy: &'static str) -> StorageError {
     let message = e.to_string();
     match e.kind() {
-        _ if is_damage(e, &message) => StorageError::damaged(&file_in_error_message(folder, &message), message, remedy),
-        ErrorKind::IOError if message.contains("lock") => StorageError::InUse { path: folder.to_owned() },
-        ErrorKind::IOError | ErrorKind::NotSupported => {
-            StorageError::Database { path: folder.to_owned(), action: "open database", problem: message }
+        ErrorKind::IOError if !is_damage(e, &message) && message.contains("lock") => {
+            StorageError::InUse { path: folder.to_owned() }
         }
+        ErrorKind::IOError | ErrorKind::NotSupported => convert_error(folder, "open database", e, remedy),
         _ => StorageError::damaged(&file_in_error_message(folder, &message), message, remedy),
     }
 }

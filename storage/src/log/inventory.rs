@@ -75,7 +75,8 @@ impl LogSummaryTracker {
     /// Sets the first index of a log without entries.
     pub(super) fn set_first_index(&mut self, first: u64) {
         debug_assert!(self.is_empty(), "only a log without entries can change its first index");
-        (self.standing.first, self.standing.next) = (first, first);
+        self.standing.first = first;
+        self.standing.next = first;
     }
 
     /// Removes all entries from index `next` on.

@@ -15,7 +15,7 @@ mod tail;
 mod writer;
 
 use crate::dir::GroupContext;
-use crate::error::{REMEDY_REJOIN, Result, StorageError};
+use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{LogStats, LogStore, WriteCallback, WriteFuture};
 use crate::record::LogPosition;
@@ -24,9 +24,8 @@ use disk::LogDb;
 use inventory::{LogSummaryTracker, hash_entry};
 use parking_lot::{Condvar, Mutex};
 use std::collections::VecDeque;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::thread::{self, JoinHandle};
 use sync_marker::SyncMarker;
 use tail::Tail;
@@ -38,13 +37,8 @@ const FOLDER: &str = "log";
 /// The witness file, in the group's folder.
 const SYNC_MARKER_FILE: &str = "SYNCED";
 
-/// A handle to the log. The writer thread ends when the last handle is dropped.
-#[derive(Clone)]
+/// The log and its writer thread, which ends when this is dropped.
 pub(crate) struct RocksLog {
-    handle: Arc<SharedLogOwner>,
-}
-
-struct SharedLogOwner {
     log: Arc<Log>,
     writer: Option<JoinHandle<()>>,
 }
@@ -54,7 +48,7 @@ struct Log {
     disk: LogDb,
     state: Mutex<LogState>,
     wake: Condvar,
-    counters: Counters,
+    stats: Mutex<LogStats>,
     /// Dropped after `disk`, so the data folder stays locked until the database is closed.
     _context: GroupContext,
 }
@@ -72,14 +66,6 @@ struct LogState {
     removals: u64,
     failure: Option<StorageError>,
     closing: bool,
-}
-
-#[derive(Default)]
-struct Counters {
-    syncs: AtomicU64,
-    entries: AtomicU64,
-    bytes: AtomicU64,
-    write_ns: AtomicU64,
 }
 
 impl RocksLog {
@@ -117,22 +103,18 @@ impl RocksLog {
             disk,
             state: Mutex::new(state),
             wake: Condvar::new(),
-            counters: Counters::default(),
+            stats: Mutex::default(),
             _context: ctx.clone(),
         });
-        let writer = Writer::new(Arc::clone(&log), witness);
+        let writer = Writer { log: Arc::clone(&log), witness };
         let spawned = thread::Builder::new().name("raft-log".to_owned()).spawn(move || writer.run());
-        let writer = spawned.map_err(|e| StorageError::io(&log.disk.folder, "start writer thread", e))?;
-        Ok(Self { handle: Arc::new(SharedLogOwner { log, writer: Some(writer) }) })
-    }
-
-    fn log(&self) -> &Log {
-        &self.handle.log
+        let writer = spawned.context(&log.disk.folder, "start writer thread")?;
+        Ok(Self { log, writer: Some(writer) })
     }
 
     /// Applies a change in memory and queues its write, atomically. If `change` returns `None`, there is nothing to write.
-    fn submit_change(&self, change: impl FnOnce(&mut LogState) -> Result<Option<Change>>) -> PendingWrite {
-        let log = self.log();
+    fn submit_change(&self, change: impl FnOnce(&mut LogState) -> Result<Option<Change>>) -> WriteFuture {
+        let log = &self.log;
         let folder = log.disk.folder.clone();
         let mut state = log.state.lock();
         let changed = match state.closed_error() {
@@ -147,13 +129,18 @@ impl RocksLog {
             log.enqueue_write(&mut state, change, Box::new(move |result| drop(sender.send(result))));
             reply
         });
-        PendingWrite { reply, folder }
+        Box::pin(async move {
+            // The writer replies to every write, even if it panics (see `writer::CloseOnExit`), unless a callback panicked.
+            let gone =
+                |_| StorageError::precondition_violated(&folder, "the log's writer thread ended without a reply");
+            reply?.await.map_err(gone)?
+        })
     }
 }
 
 impl LogStore for RocksLog {
     fn append(&self, entries: Vec<(u64, Bytes)>, done: WriteCallback) {
-        let log = self.log();
+        let log = &self.log;
         // Computed without the lock, so that readers and the writer thread can continue.
         let prints: Vec<u64> = entries.iter().map(|(index, bytes)| hash_entry(*index, bytes)).collect();
         let mut state = log.state.lock();
@@ -175,16 +162,15 @@ impl LogStore for RocksLog {
     }
 
     fn save_vote(&self, vote: Bytes) -> WriteFuture {
-        let ticket = self.submit_change(|state| {
+        self.submit_change(|state| {
             state.inventory.set_vote(vote.to_vec());
             Ok(Some(Change::Vote))
-        });
-        Box::pin(ticket.wait())
+        })
     }
 
     fn truncate_after(&self, last: Option<u64>) -> WriteFuture {
-        let folder = self.log().disk.folder.clone();
-        let ticket = self.submit_change(|state| {
+        let folder = self.log.disk.folder.clone();
+        self.submit_change(|state| {
             let from = last.map_or(0, |last| last.saturating_add(1));
             let next = state.tail.next_index();
             if from >= next {
@@ -200,12 +186,11 @@ impl LogStore for RocksLog {
             state.inventory.truncate(from);
             state.removals += 1;
             Ok(Some(Change::Truncate { from, to: next }))
-        });
-        Box::pin(ticket.wait())
+        })
     }
 
     fn purge(&self, upto: LogPosition) -> WriteFuture {
-        let ticket = self.submit_change(|state| {
+        self.submit_change(|state| {
             let standing = state.inventory.summary();
             if standing.purged.is_some_and(|purged| purged.index >= upto.index) {
                 return Ok(None);
@@ -215,12 +200,11 @@ impl LogStore for RocksLog {
             state.inventory.purge(upto);
             state.removals += 1;
             Ok(Some(Change::Purge { first, upto: upto.index }))
-        });
-        Box::pin(ticket.wait())
+        })
     }
 
     fn save_committed(&self, committed: Option<LogPosition>) -> Result<()> {
-        let log = self.log();
+        let log = &self.log;
         let mut state = log.state.lock();
         if let Some(e) = state.closed_error() {
             return Err(e);
@@ -231,26 +215,26 @@ impl LogStore for RocksLog {
     }
 
     fn vote(&self) -> Option<Bytes> {
-        self.log().state.lock().inventory.summary().vote.clone().map(Bytes::from)
+        self.log.state.lock().inventory.summary().vote.clone().map(Bytes::from)
     }
 
     fn last_purged_position(&self) -> Option<LogPosition> {
-        self.log().state.lock().inventory.summary().purged
+        self.log.state.lock().inventory.summary().purged
     }
 
     fn committed(&self) -> Option<LogPosition> {
-        self.log().state.lock().committed
+        self.log.state.lock().committed
     }
 
     fn first_index(&self) -> Option<u64> {
-        let state = self.log().state.lock();
+        let state = self.log.state.lock();
         let first = state.inventory.summary().first;
         (first < state.tail.next_index()).then_some(first)
     }
 
     fn last_entry(&self) -> Result<Option<(u64, Bytes)>> {
         let next = {
-            let state = self.log().state.lock();
+            let state = self.log.state.lock();
             if state.inventory.summary().first == state.tail.next_index() {
                 return Ok(None);
             }
@@ -260,21 +244,15 @@ impl LogStore for RocksLog {
     }
 
     fn read(&self, from: u64, to: u64, max_bytes: usize) -> Result<Vec<(u64, Bytes)>> {
-        self.log().read(from, to, max_bytes)
+        self.log.read(from, to, max_bytes)
     }
 
     fn damaged_entry_error(&self, index: u64, problem: &str) -> StorageError {
-        StorageError::damaged(&self.log().disk.folder, format!("log entry {index}: {problem}"), REMEDY_REJOIN)
+        self.log.disk.damaged_error(format!("log entry {index}: {problem}"))
     }
 
     fn stats(&self) -> LogStats {
-        let c = &self.log().counters;
-        LogStats {
-            syncs: c.syncs.load(Ordering::Relaxed),
-            entries: c.entries.load(Ordering::Relaxed),
-            bytes: c.bytes.load(Ordering::Relaxed),
-            write_ns: c.write_ns.load(Ordering::Relaxed),
-        }
+        *self.log.stats.lock()
     }
 }
 
@@ -321,22 +299,6 @@ impl LogState {
     }
 }
 
-/// A queued write, or the reason why it was rejected.
-struct PendingWrite {
-    reply: Result<oneshot::Receiver<Result<()>>>,
-    folder: PathBuf,
-}
-
-impl PendingWrite {
-    /// Waits until this write and all earlier ones are durable.
-    async fn wait(self) -> Result<()> {
-        // The writer answers every write, even if it panics (see `writer::CloseOnExit`), unless a callback panicked.
-        let gone =
-            |_| StorageError::precondition_violated(&self.folder, "the log's writer thread ended without a reply");
-        self.reply?.await.unwrap_or_else(|e| Err(gone(e)))
-    }
-}
-
 /// Returns an error if the log has lost acknowledged writes.
 fn check_not_shortened(folder: &Path, seen: u64, number: u64) -> Result<()> {
     if number >= seen {
@@ -349,7 +311,7 @@ fn check_not_shortened(folder: &Path, seen: u64, number: u64) -> Result<()> {
     Err(StorageError::damaged(folder, problem, REMEDY_REJOIN))
 }
 
-impl Drop for SharedLogOwner {
+impl Drop for RocksLog {
     fn drop(&mut self) {
         self.log.state.lock().closing = true;
         self.log.wake.notify_one();

@@ -1,7 +1,7 @@
 //! Reads log entries: recent ones from memory, older ones from disk.
 
 use super::{Log, LogState};
-use crate::error::{REMEDY_REJOIN, Result, StorageError};
+use crate::error::Result;
 use bytes::Bytes;
 
 /// Result of reading from memory.
@@ -73,8 +73,7 @@ impl Log {
                         // Entries were removed during the read, and may be among those found.
                         read = RangeRead::start(&state, from, to, max_bytes);
                     } else if let Some(index) = missing {
-                        let problem = format!("log entry {index} is missing");
-                        return Err(StorageError::damaged(&self.disk.folder, problem, REMEDY_REJOIN));
+                        return Err(self.disk.damaged_error(format!("log entry {index} is missing")));
                     } else if read.at < before {
                         return Ok(read.found);
                     }

@@ -9,7 +9,7 @@
 //! two slots, at 0 and 512: magic 8 bytes | number u64 little-endian | crc32c u32 little-endian of the 16 bytes before
 //! ```
 
-use crate::error::{REMEDY_REJOIN, Result, StorageError};
+use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use std::fs::{File, OpenOptions};
 use std::os::unix::fs::FileExt;
@@ -33,8 +33,7 @@ impl SyncMarker {
         if files::read_optional(path)?.is_none() {
             return Ok(None);
         }
-        let file =
-            OpenOptions::new().read(true).write(true).open(path).map_err(|e| StorageError::io(path, "open", e))?;
+        let file = OpenOptions::new().read(true).write(true).open(path).context(path, "open")?;
         let slots = SLOT_OFFSETS.map(|offset| read_slot(&file, offset));
         let (seen, next) = match slots {
             [Some(a), Some(b)] if a >= b => (a, 1),
@@ -54,15 +53,14 @@ impl SyncMarker {
             bytes[offset as usize..][..SLOT_BYTES].copy_from_slice(&encode_slot(0));
         }
         files::replace_file_atomically(path, &bytes)?;
-        let file =
-            OpenOptions::new().read(true).write(true).open(path).map_err(|e| StorageError::io(path, "open", e))?;
+        let file = OpenOptions::new().read(true).write(true).open(path).context(path, "open")?;
         Ok(Self { file, path: path.to_owned(), next: 0 })
     }
 
     /// Records that all writes up to `number` are durable.
     pub(crate) fn record_synced(&mut self, number: u64) -> Result<()> {
         let written = self.file.write_all_at(&encode_slot(number), SLOT_OFFSETS[self.next]);
-        written.map_err(|e| StorageError::io(&self.path, "write", e))?;
+        written.context(&self.path, "write")?;
         self.next ^= 1;
         Ok(())
     }

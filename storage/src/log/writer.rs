@@ -9,7 +9,6 @@ use crate::rocks::LOG_ENTRIES_COLUMN_FAMILY;
 use bytes::Bytes;
 use rocksdb::{WriteBatch, WriteOptions};
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Maximum size of a batch. Larger batches would delay their first writer without reducing the load on the disk.
@@ -35,8 +34,8 @@ pub(super) struct QueuedWrite {
 }
 
 pub(super) struct Writer {
-    log: Arc<Log>,
-    witness: SyncMarker,
+    pub(super) log: Arc<Log>,
+    pub(super) witness: SyncMarker,
 }
 
 /// The next batch to write.
@@ -55,10 +54,6 @@ impl QueuedWrite {
 }
 
 impl Writer {
-    pub(super) fn new(log: Arc<Log>, witness: SyncMarker) -> Self {
-        Self { log, witness }
-    }
-
     /// Runs until the last handle is dropped and the queue is empty, or until the first failure.
     pub(super) fn run(mut self) {
         // Runs on panics of callbacks too, so that no caller waits for a dead thread.
@@ -117,8 +112,8 @@ impl Writer {
         if let Some(standing) = last {
             self.witness.record_synced(standing.number)?;
             let elapsed = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
-            self.log.counters.syncs.fetch_add(1, Ordering::Relaxed);
-            self.log.counters.write_ns.fetch_add(elapsed, Ordering::Relaxed);
+            self.log.stats.lock().syncs += 1;
+            self.log.stats.lock().write_ns += elapsed;
         }
         Ok(())
     }
@@ -129,9 +124,9 @@ impl Writer {
             Change::Append { first, entries } => {
                 for (index, bytes) in (*first..).zip(entries) {
                     batch.put_cf(log, encode_entry_key(index), bytes);
-                    self.log.counters.bytes.fetch_add(bytes.len() as u64, Ordering::Relaxed);
+                    self.log.stats.lock().bytes += bytes.len() as u64;
                 }
-                self.log.counters.entries.fetch_add(entries.len() as u64, Ordering::Relaxed);
+                self.log.stats.lock().entries += entries.len() as u64;
             }
             Change::Vote => {}
             Change::Truncate { from, to } => batch.delete_range_cf(log, encode_entry_key(*from), encode_entry_key(*to)),
@@ -192,15 +187,11 @@ impl Drop for CloseOnExit {
             let mut state = self.log.state.lock();
             let ended =
                 || StorageError::precondition_violated(&self.log.disk.folder, "the log's writer thread has ended");
-            state.failure.get_or_insert_with(ended);
-            (std::mem::take(&mut state.queue), state.closed_error())
+            let failure = state.failure.get_or_insert_with(ended).clone();
+            (std::mem::take(&mut state.queue), StorageError::Closed(Arc::new(failure)))
         };
         for write in waiting {
-            // Always `Some`, because the failure was just set.
-            let refusal = refusal
-                .clone()
-                .unwrap_or_else(|| StorageError::precondition_violated(&self.log.disk.folder, "the log is closed"));
-            (write.done)(Err(refusal));
+            (write.done)(Err(refusal.clone()));
         }
     }
 }

@@ -1,14 +1,14 @@
 //! Snapshot manifests.
 
 use super::SnapshotInfo;
-use crate::error::{Result, StorageError};
+use crate::error::{IoContext, Result, StorageError};
 use crate::record::AppliedState;
 use sched_core::codec::{self, Kind};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;
 use std::fs::File;
-use std::io::{ErrorKind, Read};
+use std::io::{self, BufReader};
 use std::path::Path;
 
 /// Maximum number of files in a snapshot. RocksDB's files have several megabytes, so no node could store this many.
@@ -50,14 +50,14 @@ impl Manifest {
     ///
     /// # Errors
     /// The bytes are damaged or contain invalid file names or sizes.
-    pub fn decode(bytes: &[u8]) -> std::result::Result<Self, String> {
+    pub fn decode(bytes: &[u8]) -> Result<Self, String> {
         let manifest: Self = codec::decode(Kind::Manifest, bytes).map_err(|e| e.to_string())?;
         manifest.check()?;
         Ok(manifest)
     }
 
     /// Checks names and sizes, because names become paths and sizes take disk space.
-    pub(super) fn check(&self) -> std::result::Result<(), String> {
+    pub(super) fn check(&self) -> Result<(), String> {
         if !is_plain_name(&self.id) {
             return Err(format!("invalid snapshot name {:?}", self.id));
         }
@@ -124,21 +124,10 @@ fn is_plain_name(name: &str) -> bool {
 }
 
 fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
-    let mut file = File::open(path).map_err(|e| StorageError::io(path, "open", e))?;
+    let file = File::open(path).context(path, "open")?;
     let mut sha = Sha256::new();
-    let mut buffer = vec![0; 256 << 10];
-    let mut size = 0;
-    loop {
-        match file.read(&mut buffer) {
-            Ok(0) => return Ok((size, sha.finalize().into())),
-            Ok(n) => {
-                size += n as u64;
-                sha.update(&buffer[..n]);
-            }
-            Err(e) if e.kind() == ErrorKind::Interrupted => {}
-            Err(e) => return Err(StorageError::io(path, "read", e)),
-        }
-    }
+    let size = io::copy(&mut BufReader::with_capacity(256 << 10, file), &mut sha).context(path, "read")?;
+    Ok((size, sha.finalize().into()))
 }
 
 #[cfg(test)]

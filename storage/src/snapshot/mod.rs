@@ -10,7 +10,7 @@ mod manifest;
 mod receive;
 mod stored;
 
-use crate::error::{REMEDY_DROP_SNAPSHOT, Result, StorageError};
+use crate::error::{IoContext, REMEDY_DROP_SNAPSHOT, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::{SnapshotReader, SnapshotWriter, Snapshots};
 use crate::offload::run_at_low_priority;
@@ -20,7 +20,7 @@ pub use manifest::{Manifest, ManifestFile};
 use receive::IncomingSnapshot;
 use std::path::Path;
 use std::sync::Arc;
-pub(crate) use stored::{StoredReader, StoredSnapshots};
+pub(crate) use stored::{StoredSnapshot, StoredSnapshots};
 
 /// A handle to the snapshots of one group.
 #[derive(Clone)]
@@ -54,11 +54,11 @@ impl Snapshots for RocksSnapshots {
             ctx.tmp.join(format!("checkpoint-{:016x}", random_snapshot_suffix(&ctx.tmp)?)),
         )?;
         let applied = self.state.checkpoint(scratch.path())?;
-        Ok(Arc::new(self.store_checkpoint(scratch, applied)?))
+        Ok(self.store_checkpoint(scratch, applied)?)
     }
 
     fn newest(&self) -> Option<Arc<dyn SnapshotReader>> {
-        Some(Arc::new(self.stored.newest()?))
+        Some(self.stored.newest()?)
     }
 
     fn begin_receive(&self, manifest: Manifest) -> Result<Box<dyn SnapshotWriter>> {
@@ -97,7 +97,7 @@ impl RocksSnapshots {
     }
 
     /// Hashes, syncs and stores the files of a checkpoint. Files of the previous snapshot are already synced, and keep their hashes.
-    fn store_checkpoint(&self, scratch: ScratchDir, applied: AppliedState) -> Result<StoredReader> {
+    fn store_checkpoint(&self, scratch: ScratchDir, applied: AppliedState) -> Result<Arc<StoredSnapshot>> {
         let id = self.new_snapshot_id(&applied)?;
         let before = self.stored.newest();
         let (files, hashed) = run_at_low_priority(scratch.path(), || {
@@ -123,5 +123,5 @@ impl RocksSnapshots {
 }
 
 fn random_snapshot_suffix(near: &Path) -> Result<u64> {
-    getrandom::u64().map_err(|e| StorageError::io(near, "generate a random snapshot name", e.into()))
+    getrandom::u64().context(near, "generate a random snapshot name")
 }

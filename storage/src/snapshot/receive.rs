@@ -2,7 +2,7 @@
 
 use super::manifest::Manifest;
 use super::{RocksSnapshots, SnapshotInfo};
-use crate::error::{Result, StorageError};
+use crate::error::{IoContext, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::{ReceivedSnapshot, SnapshotWriter};
 use crate::offload::run_at_low_priority;
@@ -29,11 +29,7 @@ pub(super) struct IncomingSnapshot {
 }
 
 /// A snapshot that was received completely.
-struct VerifiedSnapshot {
-    snapshots: RocksSnapshots,
-    manifest: Manifest,
-    scratch: ScratchDir,
-}
+struct VerifiedSnapshot(IncomingSnapshot);
 
 impl IncomingSnapshot {
     /// See [`crate::Snapshots::begin_receive`].
@@ -45,7 +41,7 @@ impl IncomingSnapshot {
             ScratchDir::new(ctx.tmp.join(format!("receive-{}", snapshots.new_snapshot_id(&manifest.applied)?)))?;
         for file in &manifest.files {
             let path = scratch.path().join(&file.name);
-            File::create_new(&path).map_err(|e| StorageError::io(&path, "create", e))?;
+            File::create_new(&path).context(&path, "create")?;
         }
         Ok(Self { snapshots: snapshots.clone(), manifest, scratch, open: None, unsynced: 0 })
     }
@@ -53,7 +49,7 @@ impl IncomingSnapshot {
 
 /// Checks for enough free disk space before anything is written.
 fn check_free_space(folder: &Path, bytes: u64, reserve_bytes: u64) -> Result<()> {
-    let stat = rustix::fs::statvfs(folder).map_err(|e| StorageError::io(folder, "read free disk space", e.into()))?;
+    let stat = rustix::fs::statvfs(folder).context(folder, "read free disk space")?;
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
     if bytes.saturating_add(reserve_bytes) <= free {
         return Ok(());
@@ -85,12 +81,12 @@ impl SnapshotWriter for IncomingSnapshot {
         }
         let open = match self.open.take() {
             Some((name, open)) if name == file => open,
-            _ => OpenOptions::new().write(true).open(&path).map_err(|e| StorageError::io(&path, "open", e))?,
+            _ => OpenOptions::new().write(true).open(&path).context(&path, "open")?,
         };
-        open.write_all_at(bytes, offset).map_err(|e| StorageError::io(&path, "write", e))?;
+        open.write_all_at(bytes, offset).context(&path, "write")?;
         self.unsynced += bytes.len();
         if self.unsynced >= SYNC_INTERVAL_BYTES {
-            open.sync_data().map_err(|e| StorageError::io(&path, "sync", e))?;
+            open.sync_data().context(&path, "sync")?;
             self.unsynced = 0;
         }
         self.open = Some((file.to_owned(), open));
@@ -108,12 +104,12 @@ impl SnapshotWriter for IncomingSnapshot {
             }
             files::sync_dir(folder)
         })?;
-        Ok(Box::new(VerifiedSnapshot { snapshots: self.snapshots, manifest: self.manifest, scratch: self.scratch }))
+        Ok(Box::new(VerifiedSnapshot(*self)))
     }
 }
 
 impl ReceivedSnapshot for VerifiedSnapshot {
     fn install(self: Box<Self>) -> Result<SnapshotInfo> {
-        self.snapshots.install(self.manifest, self.scratch)
+        self.0.snapshots.install(self.0.manifest, self.0.scratch)
     }
 }

@@ -2,14 +2,14 @@
 
 use super::manifest::{MANIFEST_FILE, Manifest, ManifestFile};
 use crate::dir::GroupContext;
-use crate::error::{REMEDY_DROP_SNAPSHOT, Result, StorageError};
+use crate::error::{IoContext, REMEDY_DROP_SNAPSHOT, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::SnapshotReader;
 use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
-use std::io::{ErrorKind, Read, Seek, SeekFrom};
+use std::io::{Read, Seek, SeekFrom};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -25,7 +25,7 @@ pub(crate) struct StoredSnapshots {
 }
 
 /// One stored snapshot.
-struct StoredSnapshot {
+pub(crate) struct StoredSnapshot {
     folder: PathBuf,
     tmp: PathBuf,
     manifest: Manifest,
@@ -33,12 +33,6 @@ struct StoredSnapshot {
     verified: Mutex<BTreeSet<String>>,
     /// Whether newer snapshots have replaced this one. It is then removed when its last reader is dropped.
     replaced: AtomicBool,
-}
-
-/// A reader of a stored snapshot.
-#[derive(Clone)]
-pub(crate) struct StoredReader {
-    stored: Arc<StoredSnapshot>,
 }
 
 impl StoredSnapshots {
@@ -56,13 +50,13 @@ impl StoredSnapshots {
         Ok(snapshots)
     }
 
-    pub(crate) fn newest(&self) -> Option<StoredReader> {
-        self.list.lock().last().map(|stored| StoredReader { stored: Arc::clone(stored) })
+    pub(crate) fn newest(&self) -> Option<Arc<StoredSnapshot>> {
+        self.list.lock().last().cloned()
     }
 
-    pub(super) fn find(&self, id: &str) -> Option<StoredReader> {
+    pub(super) fn find(&self, id: &str) -> Option<Arc<StoredSnapshot>> {
         let list = self.list.lock();
-        list.iter().find(|s| s.manifest.id == id).map(|stored| StoredReader { stored: Arc::clone(stored) })
+        list.iter().find(|s| s.manifest.id == id).cloned()
     }
 
     pub(super) fn folder(&self) -> PathBuf {
@@ -74,7 +68,7 @@ impl StoredSnapshots {
     }
 
     /// Adds a folder with complete and durable files to the stored snapshots.
-    pub(super) fn store(&self, files: ScratchDir, manifest: Manifest) -> Result<StoredReader> {
+    pub(super) fn store(&self, files: ScratchDir, manifest: Manifest) -> Result<Arc<StoredSnapshot>> {
         files::replace_file_atomically(&files.path().join(MANIFEST_FILE), &manifest.encode())?;
         let folder = self.folder().join(&manifest.id);
         files.keep_as(&folder)?;
@@ -82,7 +76,7 @@ impl StoredSnapshots {
         let mut list = self.list.lock();
         list.push(Arc::clone(&stored));
         list.sort_by_key(|s| s.sort_key());
-        Ok(StoredReader { stored })
+        Ok(stored)
     }
 
     /// Marks all but the newest snapshots for removal.
@@ -109,24 +103,14 @@ impl StoredSnapshot {
     /// Reads the manifest and checks that all files exist with the expected size. Contents are verified before their first use.
     fn load(ctx: &GroupContext, folder: PathBuf) -> Result<Self> {
         let path = folder.join(MANIFEST_FILE);
-        let damaged = |path: &Path, problem: String| StorageError::damaged(path, problem, REMEDY_DROP_SNAPSHOT);
-        let bytes = files::read_optional(&path)?.ok_or_else(|| damaged(&path, "the file is missing".to_owned()))?;
-        let manifest = Manifest::decode(&bytes).map_err(|problem| damaged(&path, problem))?;
+        let damaged = |problem: String| StorageError::damaged(&path, problem, REMEDY_DROP_SNAPSHOT);
+        let bytes = files::read_optional(&path)?.ok_or_else(|| damaged("the file is missing".to_owned()))?;
+        let manifest = Manifest::decode(&bytes).map_err(damaged)?;
         if folder.file_name().is_none_or(|name| name != manifest.id.as_str()) {
-            return Err(damaged(&path, format!("it belongs to snapshot {:?}", manifest.id)));
+            return Err(damaged(format!("it belongs to snapshot {:?}", manifest.id)));
         }
         for file in &manifest.files {
-            let path = folder.join(&file.name);
-            let size = match fs::metadata(&path) {
-                Ok(found) => found.len(),
-                Err(e) if e.kind() == ErrorKind::NotFound => {
-                    return Err(damaged(&path, "the file is missing".to_owned()));
-                }
-                Err(e) => return Err(StorageError::io(&path, "read the file size", e)),
-            };
-            if size != file.size {
-                return Err(damaged(&path, format!("size is {size} bytes, expected {}", file.size)));
-            }
+            files::check_size(&folder.join(&file.name), file.size, REMEDY_DROP_SNAPSHOT)?;
         }
         Ok(Self::new(ctx, folder, manifest))
     }
@@ -134,6 +118,59 @@ impl StoredSnapshot {
     fn sort_key(&self) -> (Option<u64>, u64) {
         let last = self.manifest.applied.last;
         (last.map(|l| l.index), last.map_or(0, |l| l.term))
+    }
+
+    /// Verifies all files against the manifest. `remedy` is for damaged ones.
+    pub(crate) fn verify(&self, remedy: &'static str) -> Result<()> {
+        self.manifest.files.iter().try_for_each(|file| self.verify_file(&file.name, remedy))
+    }
+
+    /// Verifies a file against the manifest, once per process.
+    fn verify_file(&self, name: &str, remedy: &'static str) -> Result<()> {
+        if self.verified.lock().contains(name) {
+            return Ok(());
+        }
+        let Some(file) = self.manifest.file(name) else {
+            let problem = format!("snapshot {:?} has no file {name:?}", self.manifest.id);
+            return Err(StorageError::precondition_violated(&self.folder, problem));
+        };
+        file.verify(&self.folder.join(name), remedy)?;
+        self.mark_verified(name);
+        Ok(())
+    }
+
+    /// Marks a file as verified, after it has just been hashed.
+    pub(super) fn mark_verified(&self, name: &str) {
+        self.verified.lock().insert(name.to_owned());
+    }
+
+    /// Returns the manifest's entry of a table file if `path` is a link to it. Its hash is known, because RocksDB never changes such files.
+    pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
+        let file = self.manifest.file(name).filter(|_| name.ends_with(".sst"))?;
+        let (own, other) = (fs::metadata(self.folder.join(name)).ok()?, fs::metadata(path).ok()?);
+        (own.dev() == other.dev() && own.ino() == other.ino()).then_some(file)
+    }
+
+    /// Marks all files as verified, after they have just been hashed.
+    pub(super) fn mark_all_verified(&self) {
+        self.manifest.files.iter().for_each(|file| self.mark_verified(&file.name));
+    }
+
+    pub(crate) fn folder(&self) -> &Path {
+        &self.folder
+    }
+
+    /// Durably copies the snapshot to a database folder. Table files are hard-linked, because RocksDB never changes them.
+    pub(crate) fn copy_to(&self, folder: &Path) -> Result<()> {
+        for file in &self.manifest.files {
+            let (from, to) = (self.folder.join(&file.name), folder.join(&file.name));
+            let linked = file.name.ends_with(".sst") && fs::hard_link(&from, &to).is_ok();
+            if !linked {
+                fs::copy(&from, &to).context(&to, "copy to")?;
+                files::sync_file(&to)?;
+            }
+        }
+        files::sync_dir(folder)
     }
 }
 
@@ -151,73 +188,18 @@ impl Drop for StoredSnapshot {
     }
 }
 
-impl StoredReader {
-    /// Verifies all files against the manifest. `remedy` is for damaged ones.
-    pub(crate) fn verify(&self, remedy: &'static str) -> Result<()> {
-        self.manifest().files.iter().try_for_each(|file| self.verify_file(&file.name, remedy))
-    }
-
-    /// Verifies a file against the manifest, once per process.
-    fn verify_file(&self, name: &str, remedy: &'static str) -> Result<()> {
-        if self.stored.verified.lock().contains(name) {
-            return Ok(());
-        }
-        let Some(file) = self.manifest().file(name) else {
-            let problem = format!("snapshot {:?} has no file {name:?}", self.manifest().id);
-            return Err(StorageError::precondition_violated(&self.stored.folder, problem));
-        };
-        file.verify(&self.stored.folder.join(name), remedy)?;
-        self.mark_verified(name);
-        Ok(())
-    }
-
-    /// Marks a file as verified, after it has just been hashed.
-    pub(super) fn mark_verified(&self, name: &str) {
-        self.stored.verified.lock().insert(name.to_owned());
-    }
-
-    /// Returns the manifest's entry of a table file if `path` is a link to it. Its hash is known, because RocksDB never changes such files.
-    pub(super) fn find_hard_linked_file(&self, path: &Path, name: &str) -> Option<&ManifestFile> {
-        let file = self.manifest().file(name).filter(|_| name.ends_with(".sst"))?;
-        let (own, other) = (fs::metadata(self.stored.folder.join(name)).ok()?, fs::metadata(path).ok()?);
-        (own.dev() == other.dev() && own.ino() == other.ino()).then_some(file)
-    }
-
-    /// Marks all files as verified, after they have just been hashed.
-    pub(super) fn mark_all_verified(&self) {
-        self.manifest().files.iter().for_each(|file| self.mark_verified(&file.name));
-    }
-
-    pub(crate) fn folder(&self) -> &Path {
-        &self.stored.folder
-    }
-
-    /// Durably copies the snapshot to a database folder. Table files are hard-linked, because RocksDB never changes them.
-    pub(crate) fn copy_to(&self, folder: &Path) -> Result<()> {
-        for file in &self.manifest().files {
-            let (from, to) = (self.stored.folder.join(&file.name), folder.join(&file.name));
-            let linked = file.name.ends_with(".sst") && fs::hard_link(&from, &to).is_ok();
-            if !linked {
-                fs::copy(&from, &to).map_err(|e| StorageError::io(&to, "copy to", e))?;
-                files::sync_file(&to)?;
-            }
-        }
-        files::sync_dir(folder)
-    }
-}
-
-impl SnapshotReader for StoredReader {
+impl SnapshotReader for StoredSnapshot {
     fn manifest(&self) -> &Manifest {
-        &self.stored.manifest
+        &self.manifest
     }
 
     fn read(&self, file: &str, offset: u64, len: usize) -> Result<Bytes> {
         self.verify_file(file, REMEDY_DROP_SNAPSHOT)?;
-        let path = self.stored.folder.join(file);
-        let mut open = File::open(&path).map_err(|e| StorageError::io(&path, "open", e))?;
-        open.seek(SeekFrom::Start(offset)).map_err(|e| StorageError::io(&path, "seek in", e))?;
+        let path = self.folder.join(file);
+        let mut open = File::open(&path).context(&path, "open")?;
+        open.seek(SeekFrom::Start(offset)).context(&path, "seek in")?;
         let mut bytes = Vec::new();
-        open.take(len as u64).read_to_end(&mut bytes).map_err(|e| StorageError::io(&path, "read", e))?;
+        open.take(len as u64).read_to_end(&mut bytes).context(&path, "read")?;
         Ok(Bytes::from(bytes))
     }
 }

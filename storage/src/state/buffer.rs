@@ -22,6 +22,7 @@ const RANGE_DELETIONS_MAX: usize = 16;
 pub(super) type BatchNumber = usize;
 
 /// The changes of consecutive batches.
+#[derive(Default)]
 pub(super) struct Buffer {
     /// For each key, the place of its newest version in `versions`.
     keys: [BTreeMap<InlineKey, usize>; Table::ALL.len()],
@@ -77,16 +78,7 @@ pub(super) type IsKeyOverriddenFn<'a> = &'a dyn Fn(&[u8]) -> bool;
 impl Buffer {
     /// Returns an empty buffer for the batches after a log position.
     pub(super) fn new(applied: AppliedState) -> Self {
-        Self {
-            keys: Default::default(),
-            versions: Vec::new(),
-            values: Vec::new(),
-            ranges: Vec::new(),
-            deletions: Default::default(),
-            key_bytes: 0,
-            batches: 0,
-            applied,
-        }
+        Self { applied, ..Self::default() }
     }
 
     /// Returns an empty buffer for the batches after this one's. It most likely needs as much space, and is not copied while it grows.

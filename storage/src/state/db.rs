@@ -7,7 +7,7 @@ use crate::files::{self, ScratchDir};
 use crate::interface::SnapshotReader;
 use crate::record::AppliedState;
 use crate::rocks;
-use crate::snapshot::StoredReader;
+use crate::snapshot::StoredSnapshot;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{ColumnFamily, DB, WriteBatch, WriteOptions};
 use sched_core::codec::{self, Kind};
@@ -53,7 +53,7 @@ impl StateDb {
     pub(crate) fn from_snapshot(
         ctx: &GroupContext,
         current: &mut CurrentFolderPointer,
-        from: &StoredReader,
+        from: &StoredSnapshot,
         remedy: &'static str,
     ) -> Result<Self> {
         let (number, folder) = current.next_folder();
@@ -108,7 +108,7 @@ impl StateDb {
 
     pub(super) fn applied(&self) -> Result<AppliedState> {
         let bytes = self.db()?.get(KEY_APPLIED).map_err(|e| self.convert_error("read the tables' log position", &e))?;
-        decode_applied(&self.folder, bytes, REMEDY_REBUILD)
+        decode_applied(&self.folder, bytes)
     }
 
     fn flush(&self) -> Result<()> {
@@ -126,7 +126,7 @@ impl StateDb {
         // Read the position from the checkpoint itself, so that it is right even if the tables were written in the meantime.
         let db = ctx.shared.open_state_read_only(to, REMEDY_REBUILD)?;
         let bytes = db.get(KEY_APPLIED).map_err(|e| self.convert_error("read the checkpoint's log position", &e))?;
-        decode_applied(to, bytes, REMEDY_REBUILD)
+        decode_applied(to, bytes)
     }
 
     /// Marks the folder for removal when the last reader is dropped.
@@ -150,9 +150,10 @@ impl Drop for StateDb {
     }
 }
 
-fn decode_applied(folder: &Path, bytes: Option<Vec<u8>>, remedy: &'static str) -> Result<AppliedState> {
-    let missing = || StorageError::damaged(folder, "the record of the tables' log position is missing", remedy);
+fn decode_applied(folder: &Path, bytes: Option<Vec<u8>>) -> Result<AppliedState> {
+    let missing = || StorageError::damaged(folder, "the record of the tables' log position is missing", REMEDY_REBUILD);
     let bytes = bytes.ok_or_else(missing)?;
-    let damaged = |e| StorageError::damaged(folder, format!("the record of the tables' log position: {e}"), remedy);
+    let damaged =
+        |e| StorageError::damaged(folder, format!("the record of the tables' log position: {e}"), REMEDY_REBUILD);
     codec::decode(Kind::Applied, &bytes).map_err(damaged)
 }

@@ -32,10 +32,7 @@ pub(super) struct FoundEmptyRange {
 
 /// Returns the first key after `key`.
 pub(super) fn successor_key(key: &[u8]) -> Vec<u8> {
-    let mut next = Vec::with_capacity(key.len() + 1);
-    next.extend_from_slice(key);
-    next.push(0);
-    next
+    [key, &[0]].concat()
 }
 
 impl EmptyKeyRanges {

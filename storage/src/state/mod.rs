@@ -22,7 +22,7 @@ use crate::error::{REMEDY_DROP_SNAPSHOT, REMEDY_REBUILD, REMEDY_REJOIN, Result, 
 use crate::files;
 use crate::interface::{SnapshotReader, StateStore, StateView};
 use crate::record::{AppliedState, LogPosition};
-use crate::snapshot::{StoredReader, StoredSnapshots};
+use crate::snapshot::{StoredSnapshot, StoredSnapshots};
 use arc_swap::ArcSwap;
 use base::ReadScope;
 use current::CurrentFolderPointer;
@@ -124,7 +124,7 @@ impl RocksState {
     }
 
     /// Atomically replaces the tables with those of a stored, verified snapshot. Durable when this returns.
-    pub(crate) fn replace(&self, snapshot: &StoredReader) -> Result<()> {
+    pub(crate) fn replace(&self, snapshot: &StoredSnapshot) -> Result<()> {
         let (writer, current) = &mut *self.inner.writing.lock();
         let db = StateDb::from_snapshot(&self.inner.context, current, snapshot, REMEDY_DROP_SNAPSHOT)?;
         let replaced = std::mem::replace(writer, Writer::new(db)?);
@@ -165,7 +165,7 @@ fn find_covering_snapshot(
     applied: &AppliedState,
     purged: Option<LogPosition>,
     snapshots: &StoredSnapshots,
-) -> Result<StoredReader> {
+) -> Result<Arc<StoredSnapshot>> {
     let newest = snapshots.newest();
     let reach = newest.as_ref().and_then(|s| s.manifest().applied.index());
     if let Some(snapshot) = newest

@@ -3,30 +3,15 @@
 use super::base::{DatabaseSnapshotLayer, ReadScope};
 use super::buffer::{BatchNumber, Buffer, IsKeyOverriddenFn, ScanQuery};
 use crate::error::Result;
-use parking_lot::{RwLock, RwLockReadGuard, RwLockWriteGuard};
+use parking_lot::RwLock;
 use sched_core::StorageFault;
 use sched_core::tables::{Pair, Table, View};
 use std::sync::Arc;
 
-type ReadResult<T> = std::result::Result<T, StorageFault>;
+type ReadResult<T> = Result<T, StorageFault>;
 
 /// A buffer that views read while batches are added. No lock is held during a read of the disk.
-#[derive(Clone)]
-pub(super) struct SharedBuffer(Arc<RwLock<Buffer>>);
-
-impl SharedBuffer {
-    pub(super) fn new(buffer: Buffer) -> Self {
-        Self(Arc::new(RwLock::new(buffer)))
-    }
-
-    pub(super) fn read(&self) -> RwLockReadGuard<'_, Buffer> {
-        self.0.read()
-    }
-
-    pub(super) fn write(&self) -> RwLockWriteGuard<'_, Buffer> {
-        self.0.write()
-    }
-}
+pub(super) type SharedBuffer = Arc<RwLock<Buffer>>;
 
 /// The parts of the tables, the newest first.
 pub(super) struct Layers {

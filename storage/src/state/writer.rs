@@ -3,8 +3,9 @@
 use super::base::DatabaseSnapshotLayer;
 use super::buffer::Buffer;
 use super::db::StateDb;
-use super::view::{Layers, SharedBuffer};
+use super::view::Layers;
 use crate::error::Result;
+use parking_lot::RwLock;
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 
@@ -38,8 +39,8 @@ impl Writer {
     pub(super) fn new(db: StateDb) -> Result<Self> {
         let applied = db.applied()?;
         let layers = Layers {
-            open: SharedBuffer::new(Buffer::new(applied.clone())),
-            sealed: SharedBuffer::new(Buffer::new(applied)),
+            open: Arc::new(RwLock::new(Buffer::new(applied.clone()))),
+            sealed: Arc::new(RwLock::new(Buffer::new(applied))),
             base: Arc::new(DatabaseSnapshotLayer::new(Arc::new(db))?),
         };
         let write_back = BufferFlush { written: OnceLock::from(Ok(layers.base.clone())), layers: Arc::new(layers) };
@@ -69,7 +70,7 @@ impl Writer {
         self.join_flush_thread();
         base.inherit_empty_ranges(&self.layers().base, &self.layers().sealed.read());
         let sealed = self.layers().open.clone();
-        let open = SharedBuffer::new(sealed.read().new_next_buffer());
+        let open = Arc::new(RwLock::new(sealed.read().new_next_buffer()));
         let next = Arc::new(BufferFlush { layers: Arc::new(Layers { open, sealed, base }), written: OnceLock::new() });
         let before = std::mem::replace(&mut self.write_back, next.clone());
         let write = move || {
