@@ -63,7 +63,7 @@ impl SavedClusterLogins {
         files::replace_private_file(path, &text, None)
     }
 
-    fn parse(text: &str) -> std::result::Result<Self, String> {
+    fn parse(text: &str) -> Result<Self, String> {
         toml::from_str(text).map_err(|error| {
             // The error's own text quotes the line, and with it a token.
             let before = error.span().and_then(|span| text.get(..span.start)).unwrap_or_default();

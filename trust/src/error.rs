@@ -29,7 +29,7 @@ pub enum TrustError {
     Key(String),
 }
 
-pub(crate) type Result<T> = std::result::Result<T, TrustError>;
+pub(crate) type Result<T, E = TrustError> = std::result::Result<T, E>;
 
 impl TrustError {
     pub(crate) fn io(path: &Path, action: &'static str, source: io::Error) -> Self {

@@ -105,7 +105,7 @@ impl NodeCertificate {
     }
 
     /// Whether clients that trust this cluster accept the certificate.
-    pub(crate) fn verify(&self, cluster: Fingerprint) -> std::result::Result<(), UntrustedServerError> {
+    pub(crate) fn verify(&self, cluster: Fingerprint) -> Result<(), UntrustedServerError> {
         verify_chain(&self.certificate, &self.above, cluster)
     }
 

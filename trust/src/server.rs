@@ -7,8 +7,8 @@ use arc_swap::ArcSwap;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::Acceptor;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::server::{Acceptor, NoClientAuth};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
 use std::io;
 use std::sync::Arc;
@@ -66,7 +66,7 @@ impl ServerTls {
     }
 }
 
-fn node_config(certificate: &NodeCertificate) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
+fn node_config(certificate: &NodeCertificate) -> Result<Arc<ServerConfig>, rustls::Error> {
     build_server_config(certificate.chain(), certificate.key(), Arc::new(AnyClientVerifier))
 }
 
@@ -89,7 +89,7 @@ pub(crate) fn build_server_config(
     chain: Vec<CertificateDer<'static>>,
     key: PrivateKeyDer<'static>,
     clients: Arc<dyn ClientCertVerifier>,
-) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
+) -> Result<Arc<ServerConfig>, rustls::Error> {
     let builder = ServerConfig::builder_with_provider(Arc::new(crypto_provider()));
     let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
     let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
@@ -97,14 +97,6 @@ pub(crate) fn build_server_config(
     // A resumed session would keep the identity of a node that has been removed, and clients connect rarely.
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
-}
-
-/// Returns the configuration for clients that show no certificate. Browsers would ask their users for one.
-pub(crate) fn web_config(
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-) -> std::result::Result<Arc<ServerConfig>, rustls::Error> {
-    build_server_config(chain, key, Arc::new(NoClientAuth))
 }
 
 /// Accepts clients with any certificate or none. rustls makes each prove that it has the key; [`Peer`](crate::Peer) determines its
@@ -126,7 +118,7 @@ impl ClientCertVerifier for AnyClientVerifier {
         _: &CertificateDer<'_>,
         _: &[CertificateDer<'_>],
         _: UnixTime,
-    ) -> std::result::Result<ClientCertVerified, rustls::Error> {
+    ) -> Result<ClientCertVerified, rustls::Error> {
         Ok(ClientCertVerified::assertion())
     }
 
@@ -135,7 +127,7 @@ impl ClientCertVerifier for AnyClientVerifier {
         _: &[u8],
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
         Err(tls13_required_error())
     }
 
@@ -144,7 +136,7 @@ impl ClientCertVerifier for AnyClientVerifier {
         message: &[u8],
         certificate: &CertificateDer<'_>,
         signature: &DigitallySignedStruct,
-    ) -> std::result::Result<HandshakeSignatureValid, rustls::Error> {
+    ) -> Result<HandshakeSignatureValid, rustls::Error> {
         verify_tls13_signature(message, certificate, signature, &crypto_provider().signature_verification_algorithms)
     }
 

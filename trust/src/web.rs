@@ -1,4 +1,6 @@
 //! The certificate for browsers, monitoring and load balancers. Nothing in the cluster depends on it.
+//!
+//! These clients are not asked for a certificate of their own, because a browser would ask its user to choose one.
 
 use crate::error::{Result, TrustError};
 use crate::node_key::{NodeKey, set_tls_usages};
@@ -10,6 +12,7 @@ use ring::digest::{Context, SHA256};
 use rustls::ServerConfig;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::NoClientAuth;
 use std::fmt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -98,13 +101,9 @@ impl WebCertificate {
     fn load(&self, files: &WebCertificateFiles, served: &mut ActiveCertificate, now_unix_s: u64) -> Result<()> {
         let (certificate, key) = (read_required_file(&files.certificate)?, read_required_file(&files.key)?);
         let hash = hash_certificate_and_key(&certificate, &key);
-        let known = match *served {
-            ActiveCertificate::Files { hash: old, expires_at } if old == hash => Some(expires_at),
-            _ => None,
-        };
-        let expires_at = match known {
-            Some(expires_at) => expires_at,
-            None => {
+        let expires_at = match *served {
+            ActiveCertificate::Files { hash: old, expires_at } if old == hash => expires_at,
+            _ => {
                 let (config, expires_at) = files.parse(&certificate, &key)?;
                 self.config.store(config);
                 *served = ActiveCertificate::Files { hash, expires_at };
@@ -132,7 +131,7 @@ impl fmt::Debug for WebCertificate {
 impl WebCertificateFiles {
     /// Returns the configuration and the end of the certificate's validity.
     fn parse(&self, certificate: &str, key: &str) -> Result<(Arc<ServerConfig>, i64)> {
-        let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<std::result::Result<Vec<_>, _>>();
+        let chain = CertificateDer::pem_slice_iter(certificate.as_bytes()).collect::<Result<Vec<_>, _>>();
         let chain = chain.ok().filter(|chain| !chain.is_empty());
         let chain = chain
             .ok_or_else(|| TrustError::invalid_file(&self.certificate, "contains no certificate in PEM format"))?;
@@ -145,7 +144,7 @@ impl WebCertificateFiles {
                 return Err(TrustError::invalid_file(&self.certificate, "the first certificate is damaged"));
             }
         };
-        let config = server::web_config(chain, key).map_err(|error| {
+        let config = server::build_server_config(chain, key, Arc::new(NoClientAuth)).map_err(|error| {
             let problem = match error {
                 rustls::Error::InconsistentKeys(_) => {
                     format!("does not belong to the certificate in {}", self.certificate.display())
@@ -183,5 +182,5 @@ fn generate_server_config(cluster: &ClusterKey, names: &[String], now_unix_s: u6
     params.not_before = date(now.saturating_sub(CLOCK_SKEW_MARGIN_S));
     params.not_after = date(now + GENERATED_LIFETIME_S);
     let certificate = cluster.sign(&params, &NodeKey::generate()?)?;
-    Ok(server::web_config(certificate.chain(), certificate.key())?)
+    Ok(server::build_server_config(certificate.chain(), certificate.key(), Arc::new(NoClientAuth))?)
 }
