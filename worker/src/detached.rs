@@ -259,11 +259,6 @@ fn decode(bytes: &[u8], current_boot: &str) -> Option<AttemptRecord> {
     })
 }
 
-/// Returns an attempt's token as a part of names.
-pub(crate) fn format_token(token: AttemptToken) -> String {
-    format!("{}-{}", token.index, token.position)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -3,7 +3,6 @@
 //! Each attempt has a folder `results/TOKEN` until the cluster has recorded its end, so a worker that adopts it finds its result. The folder
 //! belongs to the worker. A command of another user owns only the files in it, and can neither replace them nor add any.
 
-use crate::detached::format_token;
 use crate::offload::NamespaceThreads;
 use crate::wire::Job;
 use parking_lot::Mutex;
@@ -154,4 +153,9 @@ fn delete_folder(path: &Path) {
     {
         tracing::warn!(path = %path.display(), error = %e, "result folder not deleted; the next start tries again");
     }
+}
+
+/// Returns an attempt's token as a part of names.
+pub(crate) fn format_token(token: AttemptToken) -> String {
+    format!("{}-{}", token.index, token.position)
 }

@@ -13,9 +13,9 @@ use super::command::{outcome_from_exit_code, run_identity_env_vars, trace_variab
 use super::{Outcome, secrets, wait_for_cluster_id};
 use crate::WorkerClock;
 use crate::config::EngineChoice;
-use crate::detached::{AttemptRecord, DetachedAttempts, StartTime, format_token};
+use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::{OutputWriter, SecretRedactor};
-use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, path_variables};
+use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, format_token, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
 use crate::supervisor::{NextAction, SupervisorManager, cause_from_stop_reason, order_from_stop_signal};
 use crate::wire::Job;

@@ -3,8 +3,8 @@
 //! A mark says how many lines precede an offset, and when the bytes from there to the next mark were written. Most attempts write a little
 //! within one second. Their file gets no marks: it begins with line 1, and its own time is that of all lines.
 
+use super::create;
 use super::index::modified_at;
-use super::writer::create;
 use sched_proto::v1::OutputTime;
 use std::fs::File;
 use std::io;

@@ -24,6 +24,7 @@ pub use writer::OutputWriter;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use tokio::fs::File;
 
 use sched_core::RunId;
 
@@ -94,4 +95,16 @@ impl OutputId {
     fn rotated_file_path(self, root: &Path, start: u64) -> PathBuf {
         self.rotated_files_dir(root).join(format!("{start:020}"))
     }
+}
+
+/// Creates a file with its folder. The folder may be pruned between the two steps, so there are two tries.
+async fn create(path: PathBuf) -> std::io::Result<File> {
+    match File::create(&path).await {
+        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
+        other => return other,
+    }
+    if let Some(dir) = path.parent() {
+        tokio::fs::create_dir_all(dir).await?;
+    }
+    File::create(&path).await
 }

@@ -2,7 +2,6 @@
 
 use super::index::{Index, scan};
 use super::read::{self, ReadError};
-use super::writer::Progress;
 use super::{OutputId, OutputLimits};
 use crate::WorkerClock;
 use parking_lot::Mutex;
@@ -221,4 +220,13 @@ async fn run_pruner(weak: Weak<OutputStore>) {
         drop(store);
         let _ = timeout(wait, grown.notified()).await;
     }
+}
+
+/// How far an attempt under way has come.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct Progress {
+    /// Bytes that can be read from the files, dropped ones included.
+    pub(super) len: u64,
+    /// Nothing follows.
+    pub(super) ended: bool,
 }

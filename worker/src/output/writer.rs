@@ -1,25 +1,15 @@
 //! Writes the output of one attempt.
 
 use super::marks::{MARK_DISTANCE_BYTES, Mark, MarkWriter, count_line_ends};
-use super::store::OutputStore;
-use super::{OutputId, SecretRedactor};
+use super::store::{OutputStore, Progress};
+use super::{OutputId, SecretRedactor, create};
 use sched_core::RunId;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use std::collections::VecDeque;
-use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::fs::File;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
-
-/// How far an attempt under way has come.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Progress {
-    /// Bytes that can be read from the files, dropped ones included.
-    pub(super) len: u64,
-    /// Nothing follows.
-    pub(super) ended: bool,
-}
 
 /// Writes the output of one attempt. Readers see it as it grows.
 ///
@@ -224,18 +214,6 @@ impl Drop for OutputWriter {
         self.store.on_attempt_ended(self.id, self.kept);
         self.progress.send_modify(|progress| progress.ended = true);
     }
-}
-
-/// Creates a file with its folder. The folder may be pruned between the two steps, so there are two tries.
-pub(super) async fn create(path: PathBuf) -> std::io::Result<File> {
-    match File::create(&path).await {
-        Err(e) if e.kind() == std::io::ErrorKind::NotFound => {}
-        other => return other,
-    }
-    if let Some(dir) = path.parent() {
-        tokio::fs::create_dir_all(dir).await?;
-    }
-    File::create(&path).await
 }
 
 /// The part of the output that travels with the result.

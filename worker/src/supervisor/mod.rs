@@ -10,7 +10,7 @@ pub use program::supervisor_program_path;
 pub use sched_supervisor::Lease;
 pub(super) use supervised::{ProcessEnd, ProcessOutcome, SupervisedProcess};
 
-use crate::detached::format_token;
+use crate::results::format_token;
 use crate::stop::{StopCause, StopSignal, StopUrgency};
 use crate::wire::Job;
 use cgroup::Cgroups;
