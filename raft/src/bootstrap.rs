@@ -9,21 +9,18 @@
 //! that lost its data folder returns with a new node id, which is not in the agreement. It is refused and must join instead. So one list
 //! can never create two clusters.
 
+use crate::agreement::BootstrapAgreement;
 use crate::core::RaftGroup;
 use crate::error::RaftError;
-use crate::join;
+use crate::join::{self, call_hello};
 use crate::net::wire;
 use crate::role::BootstrapState;
 use crate::types::MemberInfo;
-use sched_core::codec::{self, Kind};
 use sched_core::text::hex;
-use sched_proto::peer::{HelloReply, HelloRequest};
-use serde::{Deserialize, Serialize};
-use sha2::{Digest, Sha256};
+use sched_proto::peer::HelloReply;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tonic::{Code, Status};
 
 /// Pause between two rounds of requests to the members.
 const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -31,47 +28,10 @@ const MEMBER_QUERY_RETRY_DELAY: Duration = Duration::from_millis(100);
 const RETRIES_PER_LOG_LINE: u32 = 50;
 /// Rounds that the member with the lowest id waits for the others to adopt the cluster id, at a quarter of the pause each.
 const ADOPTION_WAIT_ROUNDS_MAX: u32 = 40;
-/// Timeout of one member's answer.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Advice for a member with a different agreement.
 const AGREEMENT_MISMATCH_ADVICE: &str = "has agreed on different members, because a data folder was replaced in the meantime. If the cluster was never \
      bootstrapped, empty the data folders of all members and start again";
-
-/// Version 1 of the agreement of the initial members.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct BootstrapAgreement {
-    /// The members, by node id. Empty on a node that joined later.
-    members: BTreeMap<u64, MemberInfo>,
-    /// Set once this node's log has held a membership. An empty log then means that the log was lost.
-    pub(crate) begun: bool,
-}
-
-impl BootstrapAgreement {
-    pub(crate) fn new(members: BTreeMap<u64, MemberInfo>) -> Self {
-        Self { members, begun: false }
-    }
-
-    /// Returns the cluster id. It does not depend on names and client addresses, which may change. So the members also agree on their keys.
-    pub(crate) fn cluster_id(&self) -> [u8; 16] {
-        let mut hash = Sha256::new();
-        hash.update(b"sched cluster 1\n");
-        for (node, MemberInfo { peer_address, key, .. }) in &self.members {
-            hash.update(format!("{node} {peer_address} {key}\n"));
-        }
-        let mut name = [0; 16];
-        name.copy_from_slice(&hash.finalize()[..16]);
-        name
-    }
-
-    pub(crate) fn encode(&self) -> Vec<u8> {
-        codec::encode(Kind::Identity, self)
-    }
-
-    fn decode(bytes: &[u8]) -> Result<Self, codec::DecodeError> {
-        codec::decode(Kind::Identity, bytes)
-    }
-}
 
 /// Loads the agreement from the data folder.
 pub(crate) fn load(core: &RaftGroup) -> Result<(), RaftError> {
@@ -254,29 +214,6 @@ enum BootstrapError {
 
 async fn query_member(core: &RaftGroup, address: &str) -> Result<HelloReply, BootstrapError> {
     call_hello(core, address, 0).await.map_err(BootstrapError::Temporary)
-}
-
-/// Asks the node at an address for its id and cluster. It refuses if `to` is neither 0 nor its id, and must have the key of that member.
-pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
-    let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
-    let cluster = core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default();
-    let request = HelloRequest { from: core.node, cluster: cluster.into(), to };
-    match tokio::time::timeout(HELLO_TIMEOUT, client.hello(request)).await {
-        Ok(Ok(reply)) => Ok(reply.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => {
-            Err("is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned())
-        }
-        Ok(Err(status)) => Err(describe_status(&status)),
-        Err(_) => Err(format!("no answer within {} ms", HELLO_TIMEOUT.as_millis())),
-    }
-}
-
-/// Returns why a call has failed. A refusal explains itself.
-pub(crate) fn describe_status(status: &Status) -> String {
-    match status.code() {
-        Code::FailedPrecondition => status.message().to_owned(),
-        code => format!("{code}: {}", status.message()),
-    }
 }
 
 fn check_not_bootstrapped(

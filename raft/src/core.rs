@@ -1,7 +1,6 @@
 //! State shared by the tasks of one replica.
 
-use crate::bootstrap::BootstrapAgreement;
-use crate::election::ElectionTimers;
+use crate::agreement::BootstrapAgreement;
 use crate::error::ProposeError;
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
@@ -12,9 +11,10 @@ use crate::net::refusals::{LogRateLimiter, RestartedRemovedNodes};
 use crate::net::wire::StreamAppendResult;
 use crate::options::Options;
 use crate::proposer::Queue;
-use crate::reads::ReadQueues;
+use crate::read_queues::ReadQueues;
 use crate::role::{BootstrapState, Leader, Role};
 use crate::shared::ApplyPublisher;
+use crate::timers::ElectionTimers;
 use crate::types::{MemberInfo, Runtime, StoredMembership, TypeConfig};
 use crate::views::TablesWithSharedView;
 use futures::Stream;
@@ -23,6 +23,7 @@ use openraft::errors::Fatal;
 use openraft::raft::AppendEntriesRequest;
 use parking_lot::Mutex;
 use sched_core::NodeId;
+use sched_proto::peer::{LeaderHint, NotLeader};
 use sched_storage::{LogStore, Snapshots, Storage};
 use sched_trust::KeyHash;
 use std::collections::BTreeMap;
@@ -144,4 +145,15 @@ impl RaftGroup {
     pub(crate) fn is_leader(&self) -> bool {
         self.leader().is_some_and(|leader| leader.node == NodeId(self.node))
     }
+}
+
+pub(crate) fn to_leader_hint(core: &RaftGroup, leader: Leader) -> LeaderHint {
+    let term = core.roles.borrow().term;
+    LeaderHint { node: leader.node.0, peer_address: leader.peer_address, client_address: leader.client_address, term }
+}
+
+/// Returns the reply of a node that is not the leader.
+pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> NotLeader {
+    let leader = leader.filter(|leader| leader.node.0 != core.node);
+    NotLeader { leader: leader.map(|leader| to_leader_hint(core, leader)) }
 }

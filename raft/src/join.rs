@@ -1,7 +1,6 @@
 //! Membership changes after the bootstrap: joining, moving and removing nodes.
 
-use crate::bootstrap::{call_hello, describe_status};
-use crate::core::RaftGroup;
+use crate::core::{RaftGroup, not_leader_reply};
 use crate::error::RaftError;
 use crate::net::wire;
 use crate::reads;
@@ -13,12 +12,13 @@ use openraft::raft::ClientWriteResponse;
 use sched_core::NodeId;
 use sched_core::text::hex;
 use sched_proto::peer::join_reply::Outcome;
-use sched_proto::peer::{JoinReply, JoinRequest, NotLeader};
+use sched_proto::peer::{HelloReply, HelloRequest, JoinReply, JoinRequest, NotLeader};
 use sched_trust::{KeyHash, Peer};
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tonic::{Code, Status};
 
 /// A follower without a message from a leader for this long asks whether it is still a member.
 const CONTACT_CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -28,6 +28,8 @@ const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
 const RETRIES_PER_LOG_LINE: u32 = 10;
 /// Timeout of a membership change: two quorum rounds, and the time for a learner to catch up before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout of one member's answer.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -143,7 +145,7 @@ pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &Jo
     let outcome = match admit_member(core, sender, request).await {
         Ok(MemberStatus::Member) => Outcome::Joined(Default::default()),
         Ok(MemberStatus::Removed) => Outcome::Removed(Default::default()),
-        Err(RaftError::NotLeader { leader }) => Outcome::NotLeader(crate::net::service::not_leader_reply(core, leader)),
+        Err(RaftError::NotLeader { leader }) => Outcome::NotLeader(not_leader_reply(core, leader)),
         Err(error) => Outcome::Refused(error.to_string()),
     };
     JoinReply { outcome: Some(outcome) }
@@ -328,5 +330,28 @@ async fn commit_change(core: &RaftGroup, change: impl Future<Output = ChangeResu
         }
         Err(CoreError::APIError(error)) => Err(RaftError::Membership(error.to_string())),
         Err(CoreError::Fatal(error)) => Err(RaftError::Stopped(error.to_string())),
+    }
+}
+
+/// Asks the node at an address for its id and cluster. It refuses if `to` is neither 0 nor its id, and must have the key of that member.
+pub(crate) async fn call_hello(core: &RaftGroup, address: &str, to: u64) -> Result<HelloReply, String> {
+    let mut client = core.peers.dial(address, core.member_key(to)).map_err(|e| e.to_string())?;
+    let cluster = core.peers.cluster().map(|c| c.to_vec()).unwrap_or_default();
+    let request = HelloRequest { from: core.node, cluster: cluster.into(), to };
+    match tokio::time::timeout(HELLO_TIMEOUT, client.hello(request)).await {
+        Ok(Ok(reply)) => Ok(reply.into_inner()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => {
+            Err("is not a peer port; give the node's --peer-listen address, not that of --listen".to_owned())
+        }
+        Ok(Err(status)) => Err(describe_status(&status)),
+        Err(_) => Err(format!("no answer within {} ms", HELLO_TIMEOUT.as_millis())),
+    }
+}
+
+/// Returns why a call has failed. A refusal explains itself.
+fn describe_status(status: &Status) -> String {
+    match status.code() {
+        Code::FailedPrecondition => status.message().to_owned(),
+        code => format!("{code}: {}", status.message()),
     }
 }

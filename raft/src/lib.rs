@@ -14,13 +14,13 @@
 //! |---|---|
 //! | `replica.rs`, `core.rs` | the public API, and the state its tasks share |
 //! | `proposer/` | group commit: bounded queues, fair queuing, several entries in flight, one leader timestamp per entry |
-//! | `election.rs` | heartbeats, pre-votes, and timeouts that adapt to a busy machine |
-//! | `reads.rs` | read barriers: one quorum round for all waiting reads |
+//! | `election.rs`, `timers.rs` | heartbeats, pre-votes, and timeouts that adapt to a busy machine |
+//! | `reads.rs`, `read_queues.rs` | read barriers: one quorum round for all waiting reads |
 //! | `machine.rs`, `views.rs` | apply, snapshots, install; the view of the tables that calls share |
 //! | `log.rs`, `record.rs` | openraft's log storage; the encoding of all that consensus stores |
 //! | `net/` | the peer protocol: who may send, log streams, votes, snapshots |
 //! | `transport/` | the network: TLS on sockets, or that of the simulation |
-//! | `bootstrap.rs`, `join.rs` | creating a cluster; adding, moving and removing members |
+//! | `bootstrap.rs`, `agreement.rs`, `join.rs` | creating a cluster; adding, moving and removing members |
 //! | `enroll.rs` | getting the cluster key |
 //! | `restore.rs` | a new cluster from restored tables |
 //! | `watch.rs`, `transfer.rs` | roles, fatal errors, snapshot and purge triggers; leadership transfer |
@@ -50,6 +50,7 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
+mod agreement;
 mod bootstrap;
 mod core;
 mod election;
@@ -62,6 +63,7 @@ mod machine;
 mod net;
 mod options;
 mod proposer;
+mod read_queues;
 mod reads;
 mod record;
 mod replica;
@@ -70,6 +72,7 @@ mod role;
 mod shared;
 #[cfg(test)]
 mod tests;
+mod timers;
 mod transfer;
 mod transport;
 mod types;

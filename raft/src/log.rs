@@ -3,9 +3,9 @@
 //! The store does the work: votes and entries share one ordered stream of synced writes, an append is readable when it returns and reported
 //! once it is durable, and the first failure is permanent. This file only converts.
 
-use crate::election::ElectionTimers;
 use crate::fault::FirstFailureCell;
 use crate::record::{decode_entry, decode_vote, encode_vote, to_log_id, to_log_position};
+use crate::timers::ElectionTimers;
 use crate::types::{LogEntry, LogId, TypeConfig, Vote};
 use bytes::Bytes;
 use futures::FutureExt;

@@ -2,6 +2,7 @@
 
 use crate::core::RaftGroup;
 use crate::error::ProposeError;
+use crate::read_queues::{ReadIndex, ReadReceivers, WAITING_READS_MAX, Waiter};
 use crate::role::{Leader, Role};
 use openraft::LinearizerOption;
 use openraft::errors::{LinearizableReadError, RaftError};
@@ -13,35 +14,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 
-/// The index that the tables must reach; `None` for an empty log.
-pub(crate) type ReadIndex = Option<u64>;
-type Waiter = oneshot::Sender<Result<ReadIndex, ProposeError>>;
-
-/// Maximum number of reads that wait for the next round; more are rejected.
-const WAITING_READS_MAX: usize = 16 * 1024;
 /// Pause between two tries of a node to catch up.
 const CATCH_UP_PAUSE: Duration = Duration::from_millis(50);
-
-/// Queues of reads that wait for a round. If this node is not the leader, its own reads ask the leader. Reads of peers never do, or two
-/// nodes that each take the other for the leader would wait for each other.
-pub(crate) struct ReadQueues {
-    own: mpsc::Sender<Waiter>,
-    peers: mpsc::Sender<Waiter>,
-}
-
-/// The receiving ends of [`ReadQueues`].
-pub(crate) struct ReadReceivers {
-    own: mpsc::Receiver<Waiter>,
-    peers: mpsc::Receiver<Waiter>,
-}
-
-impl ReadQueues {
-    pub(crate) fn new() -> (Self, ReadReceivers) {
-        let (own, own_rounds) = mpsc::channel(WAITING_READS_MAX);
-        let (peers, peers_rounds) = mpsc::channel(WAITING_READS_MAX);
-        (Self { own, peers }, ReadReceivers { own: own_rounds, peers: peers_rounds })
-    }
-}
 
 impl ReadReceivers {
     /// Starts the tasks that run rounds until the replica stops.

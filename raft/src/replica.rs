@@ -1,7 +1,7 @@
 //! The public API: one replica of the log and of the tables.
 
 use crate::core::{Raft, RaftGroup};
-use crate::election::{self, ElectionTimers, TIMEOUT_FACTOR_MAX};
+use crate::election;
 use crate::error::{ProposeError, RaftError};
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
@@ -15,9 +15,11 @@ use crate::net::senders::PeerAuthInterceptor;
 use crate::net::service::Service;
 use crate::options::Options;
 use crate::proposer::{self, CommandOrigin, ProposalSource, Queue};
-use crate::reads::{self, ReadQueues, ReadReceivers};
+use crate::read_queues::{ReadQueues, ReadReceivers};
+use crate::reads;
 use crate::role::{BootstrapState, Member, Metrics, Role};
 use crate::shared::ApplyPublisher;
+use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::types::Runtime;
 use crate::views::TablesWithSharedView;
 use crate::{bootstrap, join, transfer, watch as watching};

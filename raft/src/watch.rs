@@ -1,8 +1,8 @@
 //! Background tasks that observe consensus: role changes, fatal failures, snapshot and purge triggers.
 
 use crate::core::RaftGroup;
-use crate::election::LEASES_WITHOUT_QUORUM_MAX;
 use crate::role::{Leader, Role};
+use crate::timers::LEASES_WITHOUT_QUORUM_MAX;
 use crate::types::{StoredMembership, TypeConfig};
 use openraft::Instant as _;
 use openraft::ServerState;

@@ -5,8 +5,8 @@
 //! next append only when the log has new entries, or after the delay. A read on a follower does not wait for that: its quorum round carries
 //! the commit index.
 
-use super::client::{RpcError, status_to_rpc_error};
 use super::peers::Client;
+use super::wire::{RpcError, status_to_rpc_error};
 use super::{DIAL_TIMEOUT, wire};
 use crate::types::{LogId, TypeConfig};
 use futures::{Stream, StreamExt, stream};

@@ -1,14 +1,15 @@
 //! openraft's network interface: one [`RaftClient`] per member and purpose, over shared connections.
 
 use super::peers::{PeerConnections, Peers};
+use super::wire::{RpcError, status_to_rpc_error, unreachable_error};
 use super::{append, snapshot, wire};
-use crate::election::ElectionTimers;
 use crate::machine::{Snapshot, SnapshotData};
 use crate::shared::Counters;
+use crate::timers::ElectionTimers;
 use crate::types::{MemberInfo, TypeConfig, Vote};
 use futures::{Stream, StreamExt as _, stream};
 use openraft::base::{BoxFuture, BoxStream};
-use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
+use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout};
 use openraft::network::RPCOption;
 use openraft::raft::AppendError;
 use openraft::raft::{
@@ -23,8 +24,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
-
-pub(crate) type RpcError = RPCError<TypeConfig>;
 
 /// Creates the network client for one member and purpose.
 #[derive(Clone)]
@@ -146,26 +145,6 @@ impl Peers {
             Err(_) => {}
         }
         Ok(result)
-    }
-}
-
-pub(crate) fn unreachable_error(why: impl ToString) -> RpcError {
-    RPCError::Unreachable(Unreachable::from_string(why))
-}
-
-/// Maps a status to openraft's reaction: back off if the peer is down or refuses this node, otherwise retry at once.
-pub(crate) fn status_to_rpc_error(status: &Status) -> RpcError {
-    let text = format!("{}: {}", status.code(), status.message());
-    match status.code() {
-        // A broken connection shows as `Unknown` or `Cancelled`.
-        Code::Unavailable
-        | Code::FailedPrecondition
-        | Code::Unimplemented
-        | Code::InvalidArgument
-        | Code::ResourceExhausted
-        | Code::Unknown
-        | Code::Cancelled => unreachable_error(text),
-        _ => RPCError::Network(NetworkError::from_string(text)),
     }
 }
 

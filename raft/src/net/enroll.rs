@@ -1,7 +1,6 @@
 //! `Enter`: gives the cluster key to nodes that do not have it. It is the only call that strangers can make.
 
-use super::service::not_leader_reply;
-use crate::core::RaftGroup;
+use crate::core::{RaftGroup, not_leader_reply};
 use crate::enroll::KeyHolder;
 use crate::transport::RemoteEnd;
 use sched_proto::peer::enter_reply::Outcome;

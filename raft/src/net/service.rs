@@ -3,11 +3,10 @@
 use super::senders::{check_member, check_sender, request_remote};
 use super::{CALL_TIMEOUT, snapshot, wire};
 use crate::bootstrap::current_agreement;
-use crate::core::RaftGroup;
+use crate::core::{RaftGroup, not_leader_reply, to_leader_hint};
 use crate::error::ProposeError;
 use crate::log::UNAPPLIED_BYTES_MAX;
 use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
-use crate::role::Leader;
 use crate::transport::RemoteEnd;
 use crate::{election, join, reads};
 use futures::{Stream, StreamExt, future, stream};
@@ -17,7 +16,7 @@ use parking_lot::Mutex;
 use sched_core::text::hex;
 use sched_proto::peer::snapshot_part::Part;
 use sched_proto::peer::{
-    self, AppendReply, AppendRequest, HelloReply, HelloRequest, JoinReply, JoinRequest, LeaderHint, ReadIndexReply,
+    self, AppendReply, AppendRequest, HelloReply, HelloRequest, JoinReply, JoinRequest, ReadIndexReply,
     ReadIndexRequest, Route, SnapshotPart, SnapshotReply, TransferLeaderReply, TransferLeaderRequest, VoteReply,
     VoteRequest,
 };
@@ -114,17 +113,6 @@ fn check_route<'a>(core: &RaftGroup, route: Option<&'a Route>) -> Result<&'a Rou
 
 fn fatal_status(error: &Fatal<crate::types::TypeConfig>) -> Status {
     Status::unavailable(format!("consensus has stopped on this node: {error}"))
-}
-
-fn to_leader_hint(core: &RaftGroup, leader: Leader) -> LeaderHint {
-    let term = core.roles.borrow().term;
-    LeaderHint { node: leader.node.0, peer_address: leader.peer_address, client_address: leader.client_address, term }
-}
-
-/// Returns the reply of a node that is not the leader.
-pub(crate) fn not_leader_reply(core: &RaftGroup, leader: Option<Leader>) -> peer::NotLeader {
-    let leader = leader.filter(|leader| leader.node.0 != core.node);
-    peer::NotLeader { leader: leader.map(|leader| to_leader_hint(core, leader)) }
 }
 
 #[tonic::async_trait]

@@ -1,8 +1,7 @@
 //! Snapshot transfer: the manifest, then the files in order and in chunks. Sizes and hashes are checked before installation.
 
-use super::client::{RpcError, status_to_rpc_error};
 use super::peers::Client;
-use super::wire;
+use super::wire::{self, RpcError, status_to_rpc_error};
 use crate::types::Vote;
 use openraft::errors::{NetworkError, RPCError};
 use sched_proto::peer::snapshot_part::Part;

@@ -2,12 +2,13 @@
 
 use crate::record::{ENTRY_RECORD_BYTES_MAX, decode_entry, new_vote};
 use crate::types::{LogId, TypeConfig, Vote, log_id, log_id_term};
+use openraft::errors::{NetworkError, RPCError, Unreachable};
 use openraft::raft::{
     AppendEntriesRequest, AppendError, TransferLeaderError, TransferLeaderRequest, VoteRequest, VoteResponse,
 };
 use sched_proto::peer;
 use sched_trust::KeyHash;
-use tonic::Status;
+use tonic::{Code, Status};
 
 /// Every record fits into a message, with room for the rest of an append.
 const _: () = assert!(ENTRY_RECORD_BYTES_MAX + 1024 * 1024 < super::MESSAGE_BYTES_MAX);
@@ -203,6 +204,28 @@ pub(crate) fn decode_transfer_reply(
             Err(TransferLeaderError::LogNotFlushed { expected, actual: last.as_ref().map(decode_log_id) })
         }
     })
+}
+
+pub(crate) type RpcError = RPCError<TypeConfig>;
+
+pub(crate) fn unreachable_error(why: impl ToString) -> RpcError {
+    RPCError::Unreachable(Unreachable::from_string(why))
+}
+
+/// Maps a status to openraft's reaction: back off if the peer is down or refuses this node, otherwise retry at once.
+pub(crate) fn status_to_rpc_error(status: &Status) -> RpcError {
+    let text = format!("{}: {}", status.code(), status.message());
+    match status.code() {
+        // A broken connection shows as `Unknown` or `Cancelled`.
+        Code::Unavailable
+        | Code::FailedPrecondition
+        | Code::Unimplemented
+        | Code::InvalidArgument
+        | Code::ResourceExhausted
+        | Code::Unknown
+        | Code::Cancelled => unreachable_error(text),
+        _ => RPCError::Network(NetworkError::from_string(text)),
+    }
 }
 
 #[cfg(test)]

@@ -21,11 +21,12 @@ use crate::types::{EncodedCommands, ProposalCallback, TypeConfig};
 pub use fair::{FairQueue, Ticket};
 use openraft::errors::ClientWriteError;
 use openraft::raft::ClientWriteResult;
-use queue::{Proposal, ProposalGroup, RETRY_AFTER_MS};
+pub use queue::CommandOrigin;
+use queue::{Proposal, ProposalGroup, ProposeResult, RETRY_AFTER_MS, reply_with_error};
 pub(crate) use queue::{ProposalSource, Queue};
 use sched_core::Timestamp;
 use sched_core::codec::{self, EncodedItem};
-use sched_core::command::{CommandWithOrigin, Reply};
+use sched_core::command::CommandWithOrigin;
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 use std::future::Future;
 use std::sync::Arc;
@@ -33,21 +34,8 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
 use tokio_util::task::task_tracker::TaskTrackerToken;
 
-/// The answer to one command.
-pub(crate) type ProposeResult = Result<Reply, ProposeError>;
-
 /// Maximum size of a command. Half a record leaves room for the rest of the entry.
 pub(crate) const COMMAND_BYTES_MAX: usize = sched_core::limits::RECORD_BYTES_MAX / 2;
-
-/// The source of commands, for fair queuing: commands of one origin delay each other before they delay those of others. The caller decides
-/// what it stands for, such as a connection or a user.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
-pub struct CommandOrigin(pub u64);
-
-fn reply_with_error(reply: oneshot::Sender<Vec<ProposeResult>>, items: usize, error: &ProposeError) {
-    // The caller may have given up.
-    let _ = reply.send(vec![Err(error.clone()); items]);
-}
 
 fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, error: &ProposeError) {
     for (items, reply) in callers {

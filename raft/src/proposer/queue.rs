@@ -1,11 +1,11 @@
 //! The proposal queue: one lane for the leader's own commands, one for those of clients.
 
 use super::fair::{FairQueue, Ticket};
-use super::{CommandOrigin, ProposeResult, reply_with_error};
 use crate::error::ProposeError;
 use crate::options::Options;
 use parking_lot::Mutex;
 use sched_core::codec::EncodedItem;
+use sched_core::command::Reply;
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
 use tokio::sync::{Notify, oneshot};
 
@@ -296,6 +296,19 @@ impl ProposalGroup {
         self.bytes += proposal.bytes;
         self.items.extend(proposal.items);
     }
+}
+
+/// The answer to one command.
+pub(crate) type ProposeResult = Result<Reply, ProposeError>;
+
+/// The source of commands, for fair queuing: commands of one origin delay each other before they delay those of others. The caller decides
+/// what it stands for, such as a connection or a user.
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default)]
+pub struct CommandOrigin(pub u64);
+
+pub(super) fn reply_with_error(reply: oneshot::Sender<Vec<ProposeResult>>, items: usize, error: &ProposeError) {
+    // The caller may have given up.
+    let _ = reply.send(vec![Err(error.clone()); items]);
 }
 
 #[cfg(test)]

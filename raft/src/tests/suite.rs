@@ -1,11 +1,11 @@
 //! openraft's test suite for log storage and state machine, on RocksDB.
 
 use super::support::open_group;
-use crate::election::ElectionTimers;
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
 use crate::shared::ApplyPublisher;
+use crate::timers::ElectionTimers;
 use crate::types::{Runtime, TypeConfig};
 use crate::views::TablesWithSharedView;
 use openraft::StorageError;

@@ -1,0 +1,35 @@
+//! The queues in which linearizable reads wait for the next quorum round.
+//!
+//! They are bounded, so a node without a quorum rejects reads instead of collecting them. [`crate::reads`] runs the rounds.
+
+use crate::error::ProposeError;
+use tokio::sync::{mpsc, oneshot};
+
+/// The index that the tables must reach; `None` for an empty log.
+pub(crate) type ReadIndex = Option<u64>;
+
+pub(crate) type Waiter = oneshot::Sender<Result<ReadIndex, ProposeError>>;
+
+/// Maximum number of reads that wait for the next round; more are rejected.
+pub(crate) const WAITING_READS_MAX: usize = 16 * 1024;
+
+/// Queues of reads that wait for a round. If this node is not the leader, its own reads ask the leader. Reads of peers never do, or two
+/// nodes that each take the other for the leader would wait for each other.
+pub(crate) struct ReadQueues {
+    pub(crate) own: mpsc::Sender<Waiter>,
+    pub(crate) peers: mpsc::Sender<Waiter>,
+}
+
+/// The receiving ends of [`ReadQueues`].
+pub(crate) struct ReadReceivers {
+    pub(crate) own: mpsc::Receiver<Waiter>,
+    pub(crate) peers: mpsc::Receiver<Waiter>,
+}
+
+impl ReadQueues {
+    pub(crate) fn new() -> (Self, ReadReceivers) {
+        let (own, own_rounds) = mpsc::channel(WAITING_READS_MAX);
+        let (peers, peers_rounds) = mpsc::channel(WAITING_READS_MAX);
+        (Self { own, peers }, ReadReceivers { own: own_rounds, peers: peers_rounds })
+    }
+}

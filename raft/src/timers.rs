@@ -1,0 +1,343 @@
+//! The state behind elections: how long the leader has been silent, and how long this node waits for it.
+//!
+//! The log and the network report votes and messages here, and [`crate::election`], which explains the rules, acts on the result. This
+//! module only counts time and sends nothing, so its tests need no cluster.
+
+use crate::options::Options;
+use crate::types::Vote;
+use parking_lot::{Mutex, MutexGuard};
+use std::ops::Range;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Largest factor of the timeouts. With it, a dead leader is replaced after 3 to 4 s, within the lease of a worker.
+pub(crate) const TIMEOUT_FACTOR_MAX: u32 = 4;
+
+/// Time without trouble after which the timeouts halve.
+const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
+
+/// Leases without an answer of a quorum after which a leader gives up.
+pub(crate) const LEASES_WITHOUT_QUORUM_MAX: u32 = 3;
+
+/// What a node knows of its leader's silence, and how long it waits.
+pub(crate) struct ElectionTimers {
+    pub(crate) heartbeat: Duration,
+    /// The random part of the election timeout. Its end is also the lease.
+    pub(crate) spread: Range<Duration>,
+    state: Mutex<State>,
+}
+
+struct State {
+    /// The newest vote that was given to the log. No other node knows of a newer one of this node.
+    vote: Option<Vote>,
+    /// When `silence` and `waited` were brought up to date.
+    counted_at: Instant,
+    /// Time since a follower heard its leader, or a leader a quorum. Absent without a leader.
+    silence: Option<Duration>,
+    /// Time since this node last voted or asked for votes.
+    waited: Duration,
+    /// Until when an election gets time for its writes. Absent while this node writes a vote.
+    writes_until: Option<Instant>,
+    factor: u32,
+    /// When the factor last grew or shrank.
+    adapted_at: Instant,
+    /// The last term in which this node lost patience, and when it first did.
+    expired: Option<(u64, Instant)>,
+}
+
+impl State {
+    fn term(&self) -> u64 {
+        self.vote.map_or(0, |vote| vote.leader_id().term)
+    }
+
+    fn is_awaiting_election_writes(&self) -> bool {
+        self.writes_until.is_none_or(|until| self.counted_at < until)
+    }
+
+    fn increase_timeouts(&mut self, reason: &str) {
+        self.adapted_at = self.counted_at;
+        if self.factor < TIMEOUT_FACTOR_MAX {
+            self.factor *= 2;
+            tracing::info!(factor = self.factor, reason, "election timeouts grow");
+        }
+    }
+}
+
+impl ElectionTimers {
+    pub(crate) fn new(heartbeat_ms: u64, spread_ms: Range<u64>) -> Arc<Self> {
+        let (now, ms) = (Instant::now(), Duration::from_millis);
+        Arc::new(Self {
+            heartbeat: ms(heartbeat_ms),
+            spread: ms(spread_ms.start)..ms(spread_ms.end),
+            state: Mutex::new(State {
+                vote: None,
+                counted_at: now,
+                silence: None,
+                waited: Duration::ZERO,
+                writes_until: Some(now),
+                factor: 1,
+                adapted_at: now,
+                expired: None,
+            }),
+        })
+    }
+
+    pub(crate) fn from_options(options: &Options) -> Arc<Self> {
+        let spread = options.election_timeout_ms_min..options.election_timeout_ms_max;
+        Self::new(options.heartbeat_ms, spread)
+    }
+
+    /// Returns the state as of now. [`crate::election::run`] reads it once per heartbeat, so a longer gap is time in which this node did not run.
+    fn current_state(&self) -> MutexGuard<'_, State> {
+        let mut state = self.state.lock();
+        let now = Instant::now();
+        let ran = now.duration_since(state.counted_at).min(2 * self.heartbeat);
+        state.counted_at = now;
+        state.silence = state.silence.map(|silence| silence + ran);
+        state.waited += ran;
+        if state.factor > 1 && now >= state.adapted_at + TIMEOUT_DECAY_INTERVAL {
+            state.factor /= 2;
+            state.adapted_at = now;
+            tracing::info!(factor = state.factor, "election timeouts shrink");
+        }
+        state
+    }
+
+    /// Returns the term of this node's newest vote.
+    pub(crate) fn term(&self) -> u64 {
+        self.current_state().term()
+    }
+
+    /// Notes that a quorum has replied to this leader.
+    pub(crate) fn record_quorum_contact(&self) {
+        self.current_state().silence = Some(Duration::ZERO);
+    }
+
+    /// Returns the present length of the lease.
+    pub(crate) fn lease(&self) -> Duration {
+        self.spread.end * self.current_state().factor
+    }
+
+    /// Returns how long a heartbeat may take. The next one to that member waits for it.
+    pub(crate) fn heartbeat_timeout(&self) -> Duration {
+        self.spread.start * self.current_state().factor
+    }
+
+    /// Returns the longest time for which any node waits for its leader.
+    pub(crate) fn leader_timeout_max(&self) -> Duration {
+        2 * self.spread.end * TIMEOUT_FACTOR_MAX
+    }
+
+    /// Notes the vote that the log has at the start.
+    pub(crate) fn set_initial_vote(&self, vote: Option<Vote>) {
+        self.current_state().vote = vote;
+    }
+
+    /// Notes a new vote, before it is written. An election takes two more such writes: the winner's, and those of its followers.
+    pub(crate) async fn track_vote_write<T>(&self, vote: Vote, write: impl Future<Output = T>) -> T {
+        let began = {
+            let mut state = self.current_state();
+            state.vote = Some(vote);
+            state.writes_until = None;
+            state.silence = vote.is_committed().then_some(Duration::ZERO);
+            state.counted_at
+        };
+        let written = write.await;
+        let mut state = self.current_state();
+        let took = state.counted_at.duration_since(began);
+        state.writes_until = Some(state.counted_at + (2 * took).min(self.leader_timeout_max()));
+        state.waited = Duration::ZERO;
+        written
+    }
+
+    /// Notes a message of a leader, unless a newer one is known.
+    pub(crate) fn record_leader_contact(&self, leader: &Vote) {
+        let mut state = self.current_state();
+        if state.vote.is_some_and(|own| own > *leader) {
+            return;
+        }
+        // A longer silence was an outage, which no timeout would have covered.
+        let late = self.spread.end * state.factor..self.leader_timeout_max();
+        if state.vote == Some(*leader) && state.silence.is_some_and(|silence| late.contains(&silence)) {
+            state.increase_timeouts("the leader was late");
+        }
+        state.silence = Some(Duration::ZERO);
+    }
+
+    /// Returns this node's newest vote, even if it is still being written.
+    pub(crate) fn vote(&self) -> Option<Vote> {
+        self.current_state().vote
+    }
+
+    /// Whether this node has accepted this leader, and has voted for no other since.
+    pub(crate) fn is_following(&self, leader: &Vote) -> bool {
+        self.vote() == Some(*leader)
+    }
+
+    /// Whether the lease of a leader runs.
+    pub(crate) fn has_leader(&self) -> bool {
+        let state = self.current_state();
+        state.silence.is_some_and(|silence| silence < self.spread.end * state.factor)
+    }
+
+    /// Whether this node would help with a new election.
+    pub(crate) fn may_join_election(&self) -> bool {
+        !self.has_leader() && !self.current_state().is_awaiting_election_writes()
+    }
+
+    /// Whether this leader withholds its heartbeats. They return for one lease from time to time, in case no other node can win.
+    pub(crate) fn is_withholding_heartbeats(&self) -> bool {
+        let (state, lease) = (self.current_state(), self.spread.end);
+        let limit = lease * state.factor * LEASES_WITHOUT_QUORUM_MAX;
+        let Some(muted) = state.silence.and_then(|silence| silence.checked_sub(limit)) else {
+            return false;
+        };
+        let pause = self.leader_timeout_max() + lease;
+        muted.as_millis() % (pause + lease).as_millis() < pause.as_millis()
+    }
+
+    /// Returns how long this node still waits before it asks for votes. `random` chooses a time of the spread.
+    pub(crate) fn time_until_election(&self, random: u64) -> Duration {
+        let state = self.current_state();
+        if state.is_awaiting_election_writes() {
+            return self.heartbeat;
+        }
+        let part = (self.spread.end - self.spread.start) * (random % 1024) as u32 / 1024;
+        let wait = (self.spread.start + part) * state.factor;
+        let for_leader = |silence| (self.spread.end * state.factor + wait).saturating_sub(silence);
+        let for_leader = state.silence.map_or(Duration::ZERO, for_leader);
+        for_leader.max(wait.saturating_sub(state.waited))
+    }
+
+    /// Notes that this node asks for votes. Returns its term.
+    pub(crate) fn record_election_timeout(&self) -> u64 {
+        let mut state = self.current_state();
+        let (term, now) = (state.term(), state.counted_at);
+        state.waited = Duration::ZERO;
+        // Rounds that find no quorum begin no term. They say nothing about the timeouts.
+        if state.expired.is_none_or(|(last, _)| last != term) {
+            let soon = 4 * self.spread.end * state.factor;
+            if state.expired.is_some_and(|(_, at)| now < at + soon) {
+                state.increase_timeouts("an election failed, or its leader did not last");
+            }
+            state.expired = Some((term, now));
+        }
+        term
+    }
+
+    /// Notes how late a timer of this node was. Returns whether that was long enough to matter.
+    pub(crate) fn record_timer_delay(&self, late: Duration) -> bool {
+        let is_long = late >= self.spread.start;
+        let mut state = self.current_state();
+        // A longer delay was a freeze, which twice the lease would not have covered. Growing would only slow the next election.
+        let too_short = self.spread.start * state.factor..2 * self.spread.end * state.factor;
+        if too_short.contains(&late) {
+            state.increase_timeouts("this node did not run");
+        } else if is_long && late < too_short.start {
+            state.adapted_at = state.counted_at;
+        }
+        is_long
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::record::new_vote;
+    use tokio::time::{advance, sleep};
+
+    const fn ms(ms: u64) -> Duration {
+        Duration::from_millis(ms)
+    }
+
+    async fn follower_timers() -> Arc<ElectionTimers> {
+        let timers = ElectionTimers::new(50, 250..500);
+        timers.track_vote_write(new_vote(1, 1, true), async {}).await;
+        timers
+    }
+
+    /// Lets time pass in which the node runs.
+    async fn advance_while_running(timers: &ElectionTimers, time: Duration) {
+        for _ in 0..time.as_millis() / 50 {
+            advance(ms(50)).await;
+            drop(timers.current_state());
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn follower_times_out_on_silent_leader_within_a_second() {
+        let timers = follower_timers().await;
+        advance_while_running(&timers, ms(450)).await;
+        assert!(timers.has_leader());
+        advance_while_running(&timers, ms(300)).await;
+        assert!(timers.may_join_election());
+        assert_eq!((timers.time_until_election(0), timers.time_until_election(512)), (ms(0), ms(125)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn process_pause_does_not_count_towards_election_timeout() {
+        let timers = follower_timers().await;
+        advance(Duration::from_secs(25)).await;
+        assert!(timers.has_leader());
+        assert_eq!(timers.time_until_election(0), ms(650));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeouts_grow_with_repeated_elections_and_shrink_afterwards() {
+        let timers = follower_timers().await;
+        for (term, lease) in [(2, 500), (3, 1000), (4, 2000), (5, 2000)] {
+            advance_while_running(&timers, ms(1000)).await;
+            // Rounds in the same term count once.
+            timers.record_election_timeout();
+            timers.record_election_timeout();
+            assert_eq!(timers.lease(), ms(lease), "before term {term}");
+            timers.track_vote_write(new_vote(term, 2, false), async {}).await;
+        }
+        for lease in [1000, 500, 500] {
+            advance_while_running(&timers, TIMEOUT_DECAY_INTERVAL).await;
+            assert_eq!(timers.lease(), ms(lease));
+        }
+        timers.record_election_timeout();
+        assert_eq!(timers.lease(), ms(500), "a single election");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn timeouts_grow_when_the_leader_or_this_node_is_late() {
+        let timers = follower_timers().await;
+        for (silence, lease) in [(450, 500), (600, 1000), (10_000, 1000)] {
+            advance_while_running(&timers, ms(silence)).await;
+            timers.record_leader_contact(&new_vote(1, 1, true));
+            assert_eq!(timers.lease(), ms(lease), "after {silence} ms");
+        }
+        assert!(timers.record_timer_delay(ms(2000)));
+        assert_eq!(timers.lease(), ms(1000), "after a freeze");
+        assert!(!timers.record_timer_delay(ms(100)) && timers.record_timer_delay(ms(500)));
+        assert_eq!(timers.lease(), ms(2000));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn old_leader_is_ignored_while_new_vote_is_written() {
+        let (timers, old) = (follower_timers().await, new_vote(1, 1, true));
+        assert!(timers.is_following(&old));
+        let write = async {
+            timers.record_leader_contact(&old);
+            assert!(!timers.is_following(&old) && !timers.has_leader() && !timers.may_join_election());
+            sleep(ms(1000)).await;
+        };
+        timers.track_vote_write(new_vote(2, 2, false), write).await;
+        advance_while_running(&timers, ms(1900)).await;
+        assert!(!timers.may_join_election() && !timers.time_until_election(0).is_zero(), "the others write, too");
+        advance_while_running(&timers, ms(200)).await;
+        assert!(timers.may_join_election() && timers.time_until_election(0).is_zero());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn leader_without_quorum_withholds_heartbeats_beyond_follower_timeout() {
+        let timers = follower_timers().await;
+        for (time, is_muted) in [(1450, false), (50, true), (4450, true), (50, false), (500, true)] {
+            advance_while_running(&timers, ms(time)).await;
+            assert_eq!(timers.is_withholding_heartbeats(), is_muted);
+        }
+    }
+}
