@@ -1,9 +1,11 @@
 //! The data folder: layout, identity and the lock against concurrent use by another process.
 
+use crate::context::{GroupContext, Lock};
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{LogStore, RaftGroupStorage, StateStore, Storage};
 use crate::log::RocksLog;
+use crate::options::StorageOptions;
 use crate::record::Identity;
 use crate::rocks::DbFactory;
 use crate::snapshot::StoredSnapshots;
@@ -14,7 +16,7 @@ use sched_core::ids::NodeId;
 use sched_core::text::hex;
 use sched_ownership::AccessError;
 use std::collections::BTreeSet;
-use std::fs::{File, OpenOptions, TryLockError};
+use std::fs::{OpenOptions, TryLockError};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -36,68 +38,6 @@ const KEYS_FOLDER: &str = "keys";
 const ALLOWED_FILES: [&str; 5] = [LOCK, "IDENTITY.new", LOST_AND_FOUND, KEYS_FOLDER, RESTORE_MARKER_FILE];
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// Largest cache of log entries. More would only help nodes that are far behind, and the log keeps no more for them.
-const LOG_CACHE_BYTES_MAX: usize = 64 << 20;
-/// Largest write buffer of the log: the log has that many bytes between two snapshots.
-const LOG_BUFFER_BYTES_MAX: usize = 256 << 20;
-/// Largest total size of the write buffers of all tables. After a crash, the node applies what was in them again: about 150,000 tasks, in
-/// one or two seconds.
-const STATE_BUFFER_BYTES_MAX: usize = 128 << 20;
-/// Largest write-back buffer: some thousand runs. A larger one would save few writes, and be slower to search.
-const WRITE_BACK_BYTES_MAX: usize = 16 << 20;
-
-/// Memory and disk limits. With the defaults, a node with a million tasks needs less than 200 MiB in all.
-#[derive(Clone, Debug)]
-pub struct StorageOptions {
-    /// Size of the cache of durable log entries, in bytes. Entries that are not yet durable are kept in addition.
-    pub log_cache_bytes: usize,
-    /// Size of a write buffer of the log, in bytes. Up to three are in use.
-    pub log_buffer_bytes: usize,
-    /// Total size of the write buffers of all tables, in bytes. The same amount may be in use while buffers are flushed.
-    pub state_buffer_bytes: usize,
-    /// Size of a write-back buffer, which collects changes of the tables before they go to the write buffers, in bytes. Two are in use,
-    /// and a copy of one while it is written.
-    pub write_back_bytes: usize,
-    /// Size of the block cache shared by both databases, in bytes.
-    pub block_cache_bytes: usize,
-    /// Number of snapshots kept. Each one keeps database files that the tables no longer need.
-    pub snapshots_kept: usize,
-    /// Disk space that must remain free after receiving a snapshot from a peer, in bytes.
-    pub disk_reserve_bytes: u64,
-}
-
-impl StorageOptions {
-    /// Memory that [`default`](Self::default) divides.
-    pub const MEMORY_BYTES_DEFAULT: u64 = 160 << 20;
-    /// Smallest useful memory. With less, each table would write many small files.
-    pub const MEMORY_BYTES_MIN: u64 = 32 << 20;
-
-    /// Divides memory among caches and write buffers. All of it is in use only under load.
-    pub fn for_memory(bytes: u64) -> Self {
-        let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-        let log_cache_bytes = (bytes / 8).min(LOG_CACHE_BYTES_MAX);
-        let log_buffer_bytes = (bytes / 24).min(LOG_BUFFER_BYTES_MAX);
-        let state_buffer_bytes = (bytes / 16 * 3).min(STATE_BUFFER_BYTES_MAX);
-        let write_back_bytes = (bytes / 24).min(WRITE_BACK_BYTES_MAX);
-        let buffers = 3 * log_buffer_bytes + 2 * state_buffer_bytes + 3 * write_back_bytes;
-        Self {
-            log_cache_bytes,
-            log_buffer_bytes,
-            state_buffer_bytes,
-            write_back_bytes,
-            block_cache_bytes: bytes - log_cache_bytes - buffers,
-            snapshots_kept: 1,
-            disk_reserve_bytes: 0,
-        }
-    }
-}
-
-impl Default for StorageOptions {
-    fn default() -> Self {
-        Self::for_memory(Self::MEMORY_BYTES_DEFAULT)
-    }
-}
-
 /// An open data folder. Its lock is released when the last clone and the last handle of its groups are dropped.
 #[derive(Clone)]
 pub struct DataDir {
@@ -110,32 +50,6 @@ struct Inner {
     opened: Mutex<BTreeSet<u32>>,
     shared: DbFactory,
     lock: Arc<Lock>,
-}
-
-/// The lock on a data folder.
-pub(crate) struct Lock {
-    file: Option<File>,
-    on_release: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        drop(self.file.take());
-        let waiting = std::mem::take(self.on_release.get_mut());
-        waiting.into_iter().for_each(|call| call());
-    }
-}
-
-/// Context shared by the log, tables and snapshots of a group.
-#[derive(Clone)]
-pub(crate) struct GroupContext {
-    /// The group's folder.
-    pub(crate) dir: PathBuf,
-    /// The folder for temporary files.
-    pub(crate) tmp: PathBuf,
-    pub(crate) shared: DbFactory,
-    /// Keeps the data folder locked while any part of the group is open.
-    pub(crate) _lock: Arc<Lock>,
 }
 
 impl DataDir {

@@ -1,9 +1,9 @@
 //! Storage errors. Each names the file concerned; damage errors also name a remedy.
 
-use crate::files;
-use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::{fs, io};
 
 /// A disk error or damaged data. Every storage error stops the node; none is a replicated reply.
 ///
@@ -107,7 +107,7 @@ impl StorageError {
         Self::Damaged {
             path: path.to_owned(),
             problem: problem.into(),
-            remedy: if files::has_hard_links(path) { REMEDY_REJOIN } else { remedy },
+            remedy: if has_hard_links(path) { REMEDY_REJOIN } else { remedy },
         }
     }
 
@@ -146,4 +146,9 @@ pub fn describe_other_format(found: u32, known: u32) -> String {
         ""
     };
     format!("unsupported format {found}, expected {known}; nothing was changed. Use the release that wrote it{advice}")
+}
+
+/// Returns whether a file has several names, all of which show the same damage.
+fn has_hard_links(path: &Path) -> bool {
+    fs::metadata(path).is_ok_and(|found| found.is_file() && found.nlink() > 1)
 }

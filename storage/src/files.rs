@@ -3,7 +3,6 @@
 use crate::error::{IoContext, Result, StorageError};
 use std::fs::{self, File};
 use std::io::{self, Write};
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// Syncs a folder, so that created, renamed and removed names in it are durable.
@@ -87,11 +86,6 @@ pub(crate) fn remove_tree(dir: &Path) -> Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         Err(e) => Err(StorageError::io(dir, "remove folder", e)),
     }
-}
-
-/// Returns whether a file has several names, all of which show the same damage.
-pub(crate) fn has_hard_links(path: &Path) -> bool {
-    fs::metadata(path).is_ok_and(|found| found.is_file() && found.nlink() > 1)
 }
 
 /// Returns the sorted names of a folder's entries.

@@ -22,25 +22,28 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
+mod context;
 mod dir;
 mod error;
 mod files;
 mod interface;
 mod log;
 mod offload;
+mod options;
 mod pace;
 mod record;
 mod rocks;
 mod snapshot;
 mod state;
 
-pub use dir::{DataDir, StorageOptions};
+pub use dir::DataDir;
 pub use error::{StorageError, describe_other_format};
 pub use interface::{
     LogStats, LogStore, RaftGroupStorage, ReceivedSnapshot, SnapshotReader, SnapshotWriter, Snapshots, StateStore,
     StateView, Storage, WriteCallback, WriteFuture,
 };
 pub use offload::offload;
+pub use options::StorageOptions;
 pub use pace::RateLimiter;
 pub use record::{AppliedState, Identity, LogPosition};
 pub use snapshot::{Manifest, ManifestFile, SnapshotInfo};

@@ -14,7 +14,7 @@ mod sync_marker;
 mod tail;
 mod writer;
 
-use crate::dir::GroupContext;
+use crate::context::GroupContext;
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{LogStats, LogStore, WriteCallback, WriteFuture};

@@ -1,6 +1,5 @@
 //! Snapshot manifests.
 
-use super::SnapshotInfo;
 use crate::error::{IoContext, Result, StorageError};
 use crate::record::AppliedState;
 use sched_core::codec::{self, Kind};
@@ -128,6 +127,17 @@ fn hash(path: &Path) -> Result<(u64, [u8; 32])> {
     let mut sha = Sha256::new();
     let size = io::copy(&mut BufReader::with_capacity(256 << 10, file), &mut sha).context(path, "read")?;
     Ok((size, sha.finalize().into()))
+}
+
+/// Name, log position and size of a snapshot.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct SnapshotInfo {
+    /// Name, unique in the cluster.
+    pub id: String,
+    /// Log position of the tables.
+    pub applied: AppliedState,
+    /// Total size of all files.
+    pub total_bytes: u64,
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ use crate::interface::{SnapshotReader, SnapshotWriter, Snapshots};
 use crate::offload::run_at_low_priority;
 use crate::record::AppliedState;
 use crate::state::RocksState;
-pub use manifest::{Manifest, ManifestFile};
+pub use manifest::{Manifest, ManifestFile, SnapshotInfo};
 use receive::IncomingSnapshot;
 use std::path::Path;
 use std::sync::Arc;
@@ -27,17 +27,6 @@ pub(crate) use stored::{StoredSnapshot, StoredSnapshots};
 pub(crate) struct RocksSnapshots {
     stored: Arc<StoredSnapshots>,
     state: RocksState,
-}
-
-/// Name, log position and size of a snapshot.
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct SnapshotInfo {
-    /// Name, unique in the cluster.
-    pub id: String,
-    /// Log position of the tables.
-    pub applied: AppliedState,
-    /// Total size of all files.
-    pub total_bytes: u64,
 }
 
 impl StoredSnapshots {

@@ -1,7 +1,7 @@
 //! Snapshots on disk.
 
 use super::manifest::{MANIFEST_FILE, Manifest, ManifestFile};
-use crate::dir::GroupContext;
+use crate::context::GroupContext;
 use crate::error::{IoContext, REMEDY_DROP_SNAPSHOT, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::SnapshotReader;

@@ -1,7 +1,7 @@
 //! A database of state tables.
 
 use super::current::CurrentFolderPointer;
-use crate::dir::GroupContext;
+use crate::context::GroupContext;
 use crate::error::{REMEDY_REBUILD, Result, StorageError};
 use crate::files::{self, ScratchDir};
 use crate::interface::SnapshotReader;

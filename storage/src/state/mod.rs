@@ -17,7 +17,7 @@ mod gaps;
 mod view;
 mod writer;
 
-use crate::dir::GroupContext;
+use crate::context::GroupContext;
 use crate::error::{REMEDY_DROP_SNAPSHOT, REMEDY_REBUILD, REMEDY_REJOIN, Result, StorageError};
 use crate::files;
 use crate::interface::{SnapshotReader, StateStore, StateView};

@@ -1,0 +1,35 @@
+//! What the log, the tables and the snapshots of a Raft group share: their folders, the RocksDB settings and the lock.
+//!
+//! Each of them holds the lock on the data folder, so no other process can open the folder until the last database is closed.
+
+use crate::rocks::DbFactory;
+use parking_lot::Mutex;
+use std::fs::File;
+use std::path::PathBuf;
+use std::sync::Arc;
+
+/// The lock on a data folder.
+pub(crate) struct Lock {
+    pub(crate) file: Option<File>,
+    pub(crate) on_release: Mutex<Vec<Box<dyn FnOnce() + Send>>>,
+}
+
+impl Drop for Lock {
+    fn drop(&mut self) {
+        drop(self.file.take());
+        let waiting = std::mem::take(self.on_release.get_mut());
+        waiting.into_iter().for_each(|call| call());
+    }
+}
+
+/// Context shared by the log, tables and snapshots of a group.
+#[derive(Clone)]
+pub(crate) struct GroupContext {
+    /// The group's folder.
+    pub(crate) dir: PathBuf,
+    /// The folder for temporary files.
+    pub(crate) tmp: PathBuf,
+    pub(crate) shared: DbFactory,
+    /// Keeps the data folder locked while any part of the group is open.
+    pub(crate) _lock: Arc<Lock>,
+}
