@@ -2,6 +2,7 @@
 
 use data_encoding::BASE32_NOPAD_NOCASE;
 use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::str::FromStr;
 
@@ -63,6 +64,28 @@ pub(crate) fn decode_base32<const N: usize>(text: &str) -> Option<[u8; N]> {
         return None;
     }
     BASE32_NOPAD_NOCASE.decode(text.as_bytes()).ok()?.try_into().ok()
+}
+
+/// Identifies a node's key: the SHA-256 of the public key (`SubjectPublicKeyInfo`). No key has the default.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
+pub struct KeyHash(pub [u8; 32]);
+
+impl KeyHash {
+    pub(crate) fn from_public_key(public_key: &[u8]) -> Self {
+        Self(sha256(public_key))
+    }
+}
+
+impl fmt::Display for KeyHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&encode_base32(&self.0))
+    }
+}
+
+impl fmt::Debug for KeyHash {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        fmt::Display::fmt(self, f)
+    }
 }
 
 #[cfg(test)]

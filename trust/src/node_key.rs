@@ -1,14 +1,13 @@
 //! A node's own key, and its certificate.
 
 use crate::error::{Result, TrustError};
-use crate::fingerprint::{Fingerprint, encode_base32, sha256};
+use crate::fingerprint::{Fingerprint, KeyHash};
 use crate::trusted::{UntrustedServerError, verify_chain};
 use crate::{CLUSTER_TLS_SERVER_NAME, files, pkcs8};
 use rcgen::{
     CertificateParams, DnType, ExtendedKeyUsagePurpose, KeyPair, KeyUsagePurpose, PublicKeyData, date_time_ymd,
 };
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer};
-use serde::{Deserialize, Serialize};
 use std::fmt;
 use std::path::Path;
 use tonic::transport::Identity;
@@ -66,28 +65,6 @@ impl NodeKey {
 impl fmt::Debug for NodeKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("NodeKey").field(&self.hash()).finish()
-    }
-}
-
-/// Identifies a node's key: the SHA-256 of the public key (`SubjectPublicKeyInfo`). No key has the default.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default, Serialize, Deserialize)]
-pub struct KeyHash(pub [u8; 32]);
-
-impl KeyHash {
-    pub(crate) fn from_public_key(public_key: &[u8]) -> Self {
-        Self(sha256(public_key))
-    }
-}
-
-impl fmt::Display for KeyHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(&encode_base32(&self.0))
-    }
-}
-
-impl fmt::Debug for KeyHash {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        fmt::Display::fmt(self, f)
     }
 }
 

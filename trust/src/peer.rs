@@ -1,7 +1,7 @@
 //! The node at the other end of a connection.
 
-use crate::fingerprint::Fingerprint;
-use crate::node_key::{KeyHash, parse_node_id};
+use crate::fingerprint::{Fingerprint, KeyHash};
+use crate::node_key::parse_node_id;
 use crate::trusted::verify_chain;
 use tokio_rustls::server::TlsStream;
 use webpki::EndEntityCert;

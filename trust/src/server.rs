@@ -2,11 +2,12 @@
 
 use crate::error::Result;
 use crate::node_key::NodeCertificate;
+use crate::tls::{build_server_config, crypto_provider, tls13_required_error};
 use crate::{CLUSTER_TLS_SERVER_NAME, WebCertificate};
 use arc_swap::ArcSwap;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::{CryptoProvider, ring, verify_tls13_signature};
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::crypto::verify_tls13_signature;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::Acceptor;
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, ServerConfig, SignatureScheme};
@@ -15,9 +16,6 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
-
-/// Protocols offered by ALPN. gRPC clients refuse a server that offers none.
-const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
 
 /// The certificates of a port. Clones share them.
 #[derive(Clone, Debug)]
@@ -73,30 +71,6 @@ fn node_config(certificate: &NodeCertificate) -> Result<Arc<ServerConfig>, rustl
 fn is_cluster_name(name: Option<&str>) -> bool {
     let rest = name.and_then(|name| name.strip_suffix(CLUSTER_TLS_SERVER_NAME));
     rest.is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
-}
-
-pub(crate) fn crypto_provider() -> CryptoProvider {
-    ring::default_provider()
-}
-
-/// Error of verifiers for older versions, which this crate never offers as a server.
-pub(crate) fn tls13_required_error() -> rustls::Error {
-    rustls::Error::General("TLS 1.3 is required".to_owned())
-}
-
-/// Returns the configuration for one certificate. Fails if the key does not belong to it.
-pub(crate) fn build_server_config(
-    chain: Vec<CertificateDer<'static>>,
-    key: PrivateKeyDer<'static>,
-    clients: Arc<dyn ClientCertVerifier>,
-) -> Result<Arc<ServerConfig>, rustls::Error> {
-    let builder = ServerConfig::builder_with_provider(Arc::new(crypto_provider()));
-    let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
-    let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
-    config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
-    // A resumed session would keep the identity of a node that has been removed, and clients connect rarely.
-    config.send_tls13_tickets = 0;
-    Ok(Arc::new(config))
 }
 
 /// Accepts clients with any certificate or none. rustls makes each prove that it has the key; [`Peer`](crate::Peer) determines its

@@ -1,8 +1,7 @@
 //! How a client recognizes a server. The certificates' dates and the dialled address play no role.
 
-use crate::fingerprint::Fingerprint;
-use crate::node_key::KeyHash;
-use crate::{CLUSTER_TLS_SERVER_NAME, server};
+use crate::fingerprint::{Fingerprint, KeyHash};
+use crate::{CLUSTER_TLS_SERVER_NAME, tls};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls13_signature};
@@ -154,7 +153,7 @@ impl ServerCertVerifier for TrustAnchor {
         _: &CertificateDer<'_>,
         _: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(server::tls13_required_error())
+        Err(tls::tls13_required_error())
     }
 
     fn verify_tls13_signature(
@@ -172,5 +171,5 @@ impl ServerCertVerifier for TrustAnchor {
 }
 
 fn signature_algorithms() -> WebPkiSupportedAlgorithms {
-    server::crypto_provider().signature_verification_algorithms
+    tls::crypto_provider().signature_verification_algorithms
 }

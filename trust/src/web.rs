@@ -4,7 +4,7 @@
 
 use crate::error::{Result, TrustError};
 use crate::node_key::{NodeKey, set_tls_usages};
-use crate::{ClusterKey, files, server};
+use crate::{ClusterKey, files, tls};
 use arc_swap::ArcSwap;
 use parking_lot::Mutex;
 use rcgen::{CertificateParams, DnType, ExtendedKeyUsagePurpose, date_time_ymd};
@@ -144,7 +144,7 @@ impl WebCertificateFiles {
                 return Err(TrustError::invalid_file(&self.certificate, "the first certificate is damaged"));
             }
         };
-        let config = server::build_server_config(chain, key, Arc::new(NoClientAuth)).map_err(|error| {
+        let config = tls::build_server_config(chain, key, Arc::new(NoClientAuth)).map_err(|error| {
             let problem = match error {
                 rustls::Error::InconsistentKeys(_) => {
                     format!("does not belong to the certificate in {}", self.certificate.display())
@@ -182,5 +182,5 @@ fn generate_server_config(cluster: &ClusterKey, names: &[String], now_unix_s: u6
     params.not_before = date(now.saturating_sub(CLOCK_SKEW_MARGIN_S));
     params.not_after = date(now + GENERATED_LIFETIME_S);
     let certificate = cluster.sign(&params, &NodeKey::generate()?)?;
-    Ok(server::build_server_config(certificate.chain(), certificate.key(), Arc::new(NoClientAuth))?)
+    Ok(tls::build_server_config(certificate.chain(), certificate.key(), Arc::new(NoClientAuth))?)
 }

@@ -1,0 +1,36 @@
+//! The TLS settings that all servers and clients share.
+//!
+//! They are in one place so that every connection gets the same: TLS 1.3 only, with the cryptography of `ring`.
+
+use rustls::ServerConfig;
+use rustls::crypto::{CryptoProvider, ring};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::server::danger::ClientCertVerifier;
+use std::sync::Arc;
+
+/// Protocols offered by ALPN. gRPC clients refuse a server that offers none.
+const ALPN_PROTOCOLS: [&[u8]; 2] = [b"h2", b"http/1.1"];
+
+pub(crate) fn crypto_provider() -> CryptoProvider {
+    ring::default_provider()
+}
+
+/// Error of verifiers for older versions, which this crate never offers as a server.
+pub(crate) fn tls13_required_error() -> rustls::Error {
+    rustls::Error::General("TLS 1.3 is required".to_owned())
+}
+
+/// Returns the configuration for one certificate. Fails if the key does not belong to it.
+pub(crate) fn build_server_config(
+    chain: Vec<CertificateDer<'static>>,
+    key: PrivateKeyDer<'static>,
+    clients: Arc<dyn ClientCertVerifier>,
+) -> Result<Arc<ServerConfig>, rustls::Error> {
+    let builder = ServerConfig::builder_with_provider(Arc::new(crypto_provider()));
+    let builder = builder.with_protocol_versions(&[&rustls::version::TLS13])?;
+    let mut config = builder.with_client_cert_verifier(clients).with_single_cert(chain, key)?;
+    config.alpn_protocols = ALPN_PROTOCOLS.map(<[u8]>::to_vec).to_vec();
+    // A resumed session would keep the identity of a node that has been removed, and clients connect rarely.
+    config.send_tls13_tickets = 0;
+    Ok(Arc::new(config))
+}
