@@ -19,7 +19,7 @@ use sched_raft::{BootstrapState, Options, RaftError, Replica, Tcp};
 use sched_storage::{DataDir, Storage, StorageError, StorageOptions};
 use sched_trust::{Listener, TrustError, WebCertificate};
 use sched_worker::journal::JournalError;
-use sched_worker::{WorkerError, supervisor};
+use sched_worker::{WorkerError, supervisor_client};
 use std::io;
 use std::net::{SocketAddr, TcpListener};
 use std::path::PathBuf;
@@ -137,7 +137,7 @@ impl Node {
     /// # Errors
     /// The configuration, the data folder or an address cannot be used. The message says what to do.
     pub async fn start(config: Config, listeners: Listeners) -> Result<Self, StartError> {
-        Self::start_with(config, listeners, supervisor::supervisor_program_path()).await
+        Self::start_with(config, listeners, supervisor_client::supervisor_program_path()).await
     }
 
     /// Like [`start`](Self::start), for a process other than `schednode`. `supervisor` is the program that supervises the processes of

@@ -12,7 +12,7 @@ pub use common::CommonSettings;
 pub use mail::MailConfig;
 pub use owner::{EngineChoice, OwnerRules};
 
-use crate::supervisor::ProcessContainment;
+use crate::supervisor_client::ProcessContainment;
 use clap::Args as _;
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_trust::is_loopback;

@@ -7,7 +7,7 @@ use crate::executors::PodWaitReasons;
 use crate::journal::Journal;
 use crate::output::{OutputStore, ReadError};
 use crate::stop::StopRequester;
-use crate::supervisor::{Lease, SupervisorManager};
+use crate::supervisor_client::{Lease, SupervisorManager};
 use crate::wire::{job_from_wire, run_id_from_wire};
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, pending};
@@ -246,7 +246,7 @@ async fn read_output_chunk(output: Arc<OutputStore>, request: pb::OutputRequest)
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::supervisor::ProcessContainment;
+    use crate::supervisor_client::ProcessContainment;
     use crate::tests::{RunnerHarness, inline_journal_options, token};
     use sched_core::Timestamp;
     use tokio::time::Instant;

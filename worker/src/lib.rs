@@ -29,7 +29,7 @@ mod results;
 pub mod service;
 pub mod signals;
 pub mod standalone;
-pub mod supervisor;
+pub mod supervisor_client;
 mod survival;
 pub mod traces;
 pub mod umask;
@@ -66,7 +66,7 @@ use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use supervisor::{ContainmentError, ProcessContainment, SupervisorManager};
+use supervisor_client::{ContainmentError, ProcessContainment, SupervisorManager};
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use traces::Tracer;
@@ -98,7 +98,7 @@ pub struct WorkerOptions {
     pub output: OutputLimits,
     /// Time between asking an attempt to end and killing it.
     pub grace: Duration,
-    /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor::supervisor_program_path`]. Without one, no command
+    /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor_client::supervisor_program_path`]. Without one, no command
     /// can be adopted, processes that leave the group of their run outlive the run, and namespaces have no
     /// users of their own.
     pub supervisor: Option<PathBuf>,

@@ -4,7 +4,8 @@ use crate::config::WorkerConfig;
 use crate::output::OutputLimits;
 use crate::traces::Tracer;
 use crate::{
-    GRACE_DEFAULT, TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus, supervisor,
+    GRACE_DEFAULT, TaskOptions, Worker, WorkerClock, WorkerError, WorkerHandle, WorkerOptions, WorkerStatus,
+    supervisor_client,
 };
 use sched_client::{Client, ClientError, Credentials, v1};
 use std::fs::{self, File, TryLockError};
@@ -255,7 +256,7 @@ impl StandaloneWorker {
             clock: WorkerClock::system(),
             output: OutputLimits::default(),
             grace: GRACE_DEFAULT,
-            supervisor: Some(supervisor::supervisor_program_path()),
+            supervisor: Some(supervisor_client::supervisor_program_path()),
             containment: config.containment,
             tasks: TaskOptions {
                 rules: config.owner.clone(),

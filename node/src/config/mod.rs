@@ -20,7 +20,7 @@ use sched_worker::config::{
     check_member_address, check_member_addresses, check_name, check_nonzero, invalid_setting, parse_duration_within,
     parse_labels, print, read_toml,
 };
-use sched_worker::supervisor::ProcessContainment;
+use sched_worker::supervisor_client::ProcessContainment;
 use serde::Serialize;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, ToSocketAddrs, UdpSocket};

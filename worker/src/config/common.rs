@@ -2,7 +2,7 @@
 
 use super::{ConfigError, LogFormat, parse_duration_within};
 use crate::executors::SmtpTls;
-use crate::supervisor::ProcessContainment;
+use crate::supervisor_client::ProcessContainment;
 use std::path::PathBuf;
 
 /// Default time for runs to finish when the daemon stops.

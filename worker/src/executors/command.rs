@@ -9,7 +9,7 @@ use crate::offload::NamespaceThreads;
 use crate::output::OutputWriter;
 use crate::results::{FileUser, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
-use crate::supervisor::{
+use crate::supervisor_client::{
     NextAction, ProcessEnd, ProcessLaunch, ProcessOutcome, SupervisedProcess, SupervisorManager,
     cause_from_stop_reason, order_from_stop_signal,
 };

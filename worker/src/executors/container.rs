@@ -17,7 +17,7 @@ use crate::detached::{AttemptRecord, DetachedAttempts, StartTime};
 use crate::output::{OutputWriter, SecretRedactor};
 use crate::results::{FileUser, INPUTS_FOLDER, RESULT_FILE, format_token, path_variables};
 use crate::stop::{StopSignal, StopUrgency};
-use crate::supervisor::{NextAction, SupervisorManager, cause_from_stop_reason, order_from_stop_signal};
+use crate::supervisor_client::{NextAction, SupervisorManager, cause_from_stop_reason, order_from_stop_signal};
 use crate::wire::Job;
 use bollard::models::{ContainerCreateBody, HostConfig, HostConfigLogConfig};
 use engine::{ContainerInfo, Engine, EngineError, State};

@@ -1,4 +1,4 @@
-//! A process without a [supervisor](crate::supervisor), for workers inside tests. It leads a group of its own, and what leaves that group gets
+//! A process without a [supervisor](crate::supervisor_client), for workers inside tests. It leads a group of its own, and what leaves that group gets
 //! away.
 
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};

@@ -1,7 +1,7 @@
 use super::{BaseEnvironment, CommandExecutor};
 use crate::output::{OutputLimits, OutputWriter};
 use crate::stop::{StopCause, StopRequester, StopUrgency};
-use crate::supervisor::{ProcessContainment, SupervisorManager};
+use crate::supervisor_client::{ProcessContainment, SupervisorManager};
 use crate::tests::{RunnerHarness, command, expect_failure, failure, job, secret, secrets, shell_job};
 use crate::users::CommandUsers;
 use crate::wire::Job;

@@ -289,7 +289,7 @@ pub(crate) fn worker_options(slots: u32, dir: &Path, nodes: watch::Receiver<Vec<
         output: OutputLimits::default(),
         grace: GRACE,
         supervisor: None,
-        containment: crate::supervisor::ProcessContainment::default(),
+        containment: crate::supervisor_client::ProcessContainment::default(),
         mail: MailOptions::default(),
         tasks: TaskOptions::default(),
         tracer: Tracer::default(),

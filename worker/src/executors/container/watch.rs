@@ -1,7 +1,7 @@
 //! The supervisor of a container, which ends it if the worker cannot.
 
 use crate::detached::{AttemptRecord, DetachedAttempts};
-use crate::supervisor::{Lease, SupervisorManager};
+use crate::supervisor_client::{Lease, SupervisorManager};
 use crate::wire::Job;
 use sched_core::task::DeliveryGuarantee;
 use sched_supervisor::container::ContainerSpec;

@@ -283,7 +283,7 @@ fn parse_usage(text: &str) -> Option<ResourceUsage> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::supervisor::ProcessContainment;
+    use crate::supervisor_client::ProcessContainment;
     use std::io::{Read, Write};
     use std::os::unix::net::UnixStream as Socket;
 
