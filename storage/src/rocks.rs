@@ -100,7 +100,7 @@ impl DbFactory {
     pub(crate) fn open_log(&self, path: &Path, create: bool) -> Result<DB> {
         let mut o = self.common_options();
         o.create_if_missing(create);
-        // A crash leaves a torn record at the end. `log::witness` detects any greater loss.
+        // A crash leaves a torn record at the end. `log::sync_marker` detects any greater loss.
         o.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
         o.set_recycle_log_file_num(RECYCLED_WAL_FILES);
         let entries = self.log_entries_options();

@@ -34,7 +34,7 @@ use writer::{Change, QueuedWrite, Writer};
 
 /// Subfolder of the log's database in the group's folder.
 const FOLDER: &str = "log";
-/// The witness file, in the group's folder.
+/// The sync marker file, in the group's folder.
 const SYNC_MARKER_FILE: &str = "SYNCED";
 
 /// The log and its writer thread, which ends when this is dropped.
@@ -69,17 +69,17 @@ struct LogState {
 }
 
 impl RocksLog {
-    /// Returns whether the group has, or had, a log. The witness file exists from the first opening on.
+    /// Returns whether the group has, or had, a log. The sync marker file exists from the first opening on.
     pub(crate) fn exists(ctx: &GroupContext) -> bool {
         ctx.dir.join(SYNC_MARKER_FILE).exists()
     }
 
     pub(crate) fn open(ctx: &GroupContext) -> Result<Self> {
         let folder = ctx.dir.join(FOLDER);
-        let witness_path = ctx.dir.join(SYNC_MARKER_FILE);
-        let witness = SyncMarker::open(&witness_path)?;
+        let sync_marker_path = ctx.dir.join(SYNC_MARKER_FILE);
+        let sync_marker = SyncMarker::open(&sync_marker_path)?;
         // Create a database only for a new log, so that a damaged one is never mistaken for an empty one.
-        let create = witness.is_none();
+        let create = sync_marker.is_none();
         if create {
             files::make_dir(&folder)?;
         }
@@ -87,15 +87,15 @@ impl RocksLog {
         let disk = LogDb { db, folder };
         let standing = disk.read_summary()?;
         let number = standing.number;
-        let witness = match witness {
-            Some((witness, seen)) => {
+        let sync_marker = match sync_marker {
+            Some((sync_marker, seen)) => {
                 check_not_shortened(&disk.folder, seen, number)?;
-                witness
+                sync_marker
             }
-            None if number == 0 => SyncMarker::create(&witness_path)?,
+            None if number == 0 => SyncMarker::create(&sync_marker_path)?,
             None => {
                 let problem = "the file is missing, but the log is not empty";
-                return Err(StorageError::damaged(&witness_path, problem, REMEDY_REJOIN));
+                return Err(StorageError::damaged(&sync_marker_path, problem, REMEDY_REJOIN));
             }
         };
         let state = disk.load(&standing, ctx.shared.options().log_cache_bytes)?;
@@ -106,7 +106,7 @@ impl RocksLog {
             stats: Mutex::default(),
             _context: ctx.clone(),
         });
-        let writer = Writer { log: Arc::clone(&log), witness };
+        let writer = Writer { log: Arc::clone(&log), sync_marker };
         let spawned = thread::Builder::new().name("raft-log".to_owned()).spawn(move || writer.run());
         let writer = spawned.context(&log.disk.folder, "start writer thread")?;
         Ok(Self { log, writer: Some(writer) })

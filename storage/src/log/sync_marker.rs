@@ -1,9 +1,9 @@
-//! The witness: a file beside the log that records the last synced write.
+//! The sync marker: a file beside the log that records the last synced write.
 //!
 //! RocksDB cannot tell a log truncated by damage from one truncated by a crash: both end in a record with a wrong
 //! checksum. So every write to the log has a number. After each sync, the number overwrites the older of two slots in this
 //! file. The file is not synced, so after a power failure its number may be lower than the log's, but never higher. If the
-//! log ends before the witness's number, it has lost acknowledged writes, and the node must not vote or serve.
+//! log ends before the sync marker's number, it has lost acknowledged writes, and the node must not vote or serve.
 //!
 //! ```text
 //! two slots, at 0 and 512: magic 8 bytes | number u64 little-endian | crc32c u32 little-endian of the 16 bytes before
@@ -28,7 +28,7 @@ pub(crate) struct SyncMarker {
 }
 
 impl SyncMarker {
-    /// Opens the witness, if it exists, and returns the last recorded number.
+    /// Opens the sync marker, if it exists, and returns the last recorded number.
     pub(crate) fn open(path: &Path) -> Result<Option<(Self, u64)>> {
         if files::read_optional(path)?.is_none() {
             return Ok(None);
@@ -46,7 +46,7 @@ impl SyncMarker {
         Ok(Some((Self { file, path: path.to_owned(), next }, seen)))
     }
 
-    /// Durably creates the witness of an empty log.
+    /// Durably creates the sync marker of an empty log.
     pub(crate) fn create(path: &Path) -> Result<Self> {
         let mut bytes = vec![0; SLOT_OFFSETS[1] as usize + SLOT_BYTES];
         for offset in SLOT_OFFSETS {
@@ -91,9 +91,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("SYNCED");
         assert!(SyncMarker::open(&path).unwrap().is_none());
-        let mut witness = SyncMarker::create(&path).unwrap();
+        let mut sync_marker = SyncMarker::create(&path).unwrap();
         for number in [1, 2, 7] {
-            witness.record_synced(number).unwrap();
+            sync_marker.record_synced(number).unwrap();
         }
         assert_eq!(SyncMarker::open(&path).unwrap().unwrap().1, 7);
         let whole = std::fs::read(&path).unwrap();
@@ -101,9 +101,9 @@ mod tests {
             let mut bytes = whole.clone();
             bytes[i] ^= 4;
             std::fs::write(&path, &bytes).unwrap();
-            let (mut witness, seen) = SyncMarker::open(&path).unwrap().unwrap();
+            let (mut sync_marker, seen) = SyncMarker::open(&path).unwrap().unwrap();
             assert!(seen == 7 || seen == 2, "byte {i}: {seen}");
-            witness.record_synced(8).unwrap();
+            sync_marker.record_synced(8).unwrap();
             assert_eq!(SyncMarker::open(&path).unwrap().unwrap().1, 8, "byte {i}");
         }
     }

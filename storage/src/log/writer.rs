@@ -35,7 +35,7 @@ pub(super) struct QueuedWrite {
 
 pub(super) struct Writer {
     pub(super) log: Arc<Log>,
-    pub(super) witness: SyncMarker,
+    pub(super) sync_marker: SyncMarker,
 }
 
 /// The next batch to write.
@@ -110,7 +110,7 @@ impl Writer {
         options.set_sync(last.is_some());
         self.log.disk.db.write_opt(batch, &options).map_err(|e| self.log.disk.convert_error("write the log", &e))?;
         if let Some(standing) = last {
-            self.witness.record_synced(standing.number)?;
+            self.sync_marker.record_synced(standing.number)?;
             let elapsed = u64::try_from(started.elapsed().as_nanos()).unwrap_or(u64::MAX);
             self.log.stats.lock().syncs += 1;
             self.log.stats.lock().write_ns += elapsed;
