@@ -177,8 +177,8 @@ impl WorkerHost for LocalAttemptHost {
                 self.is_progress_due = true;
                 Event::Tick
             }
-            patience = self.leave.recv() => match patience {
-                Some(patience) => Event::Leave(patience),
+            timeout = self.leave.recv() => match timeout {
+                Some(timeout) => Event::Leave(timeout),
                 // The handle is gone, and the worker is being aborted.
                 None => pending().await,
             },
@@ -235,9 +235,9 @@ async fn read_output_chunk(output: Arc<OutputStore>, request: pb::OutputRequest)
     };
     let limit = usize::try_from(request.limit).unwrap_or(usize::MAX);
     let wait = Duration::from_millis(request.wait_ms.into());
-    let piece = output.read(run, request.attempt_number, request.offset, limit, wait);
-    match piece.await {
-        Ok(piece) => pb::OutputChunk { request: request.request, status: pb::OutputStatus::Ok.into(), ..piece },
+    let chunk = output.read(run, request.attempt_number, request.offset, limit, wait);
+    match chunk.await {
+        Ok(chunk) => pb::OutputChunk { request: request.request, status: pb::OutputStatus::Ok.into(), ..chunk },
         Err(ReadError::NotFound) => output_error_chunk(&request, pb::OutputStatus::NotFound, String::new()),
         Err(e @ ReadError::Failed(_)) => output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string()),
     }

@@ -187,7 +187,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     // Before its other files, because it finds out whether another process uses the folder.
     let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall_clock_time())?;
     let outside = Arc::new(DetachedAttempts::open(&dir).map_err(dir_error)?);
-    let (followed, forgotten) = find_detached_attempts(&outside, &mut recovered);
+    let (adopted, forgotten) = find_detached_attempts(&outside, &mut recovered);
     let output_dir = dir.join("output");
     let output = OutputStore::open(output_dir.clone(), options.output, options.clock.clone());
     let output = output.map_err(|source| WorkerError::Dir { dir: output_dir, source })?;
@@ -276,9 +276,9 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let task = tokio::spawn(async move {
         // First, so that the worker's reports about its former runs are true.
         if let Some(supervision) = supervision {
-            supervision.clear_cgroups(followed.iter().map(|record| record.job.token)).await;
+            supervision.clear_cgroups(adopted.iter().map(|record| record.job.token)).await;
         }
-        machine.adopt_attempts(followed);
+        machine.adopt_attempts(adopted);
         forgotten.into_iter().for_each(|token| machine.clean_up_attempt(token));
         run_worker_loop(engine, &clock, &*dial, &mut machine).await;
         machine.shut_down().await;
@@ -292,7 +292,7 @@ fn find_detached_attempts(
     outside: &DetachedAttempts,
     recovered: &mut RecoveredState,
 ) -> (Vec<detached::AttemptRecord>, Vec<AttemptToken>) {
-    let (mut followed, mut forgotten) = (Vec::new(), Vec::new());
+    let (mut adopted, mut forgotten) = (Vec::new(), Vec::new());
     for token in outside.attempt_tokens() {
         let is_it = |record: &&Record| match record {
             Record::Started { token: other, .. } | Record::Ended { token: other, .. } => *other == token,
@@ -305,7 +305,7 @@ fn find_detached_attempts(
                         token,
                         (record.job.delivery == DeliveryGuarantee::AtLeastOnce).then_some(record.job.lease),
                     );
-                    followed.push(record);
+                    adopted.push(record);
                 }
             }
             // Its end is reported, and recorded later.
@@ -313,7 +313,7 @@ fn find_detached_attempts(
             None => forgotten.push(token),
         }
     }
-    (followed, forgotten)
+    (adopted, forgotten)
 }
 
 /// Holds a worker. Dropping it ends the worker like a crash.
@@ -333,35 +333,35 @@ impl WorkerHandle {
     }
 
     /// Begins to [`drain`](Self::drain) without waiting for the end.
-    pub fn begin_drain(&self, patience: Duration) {
+    pub fn begin_drain(&self, timeout: Duration) {
         // If the queue is full, the worker has been told often enough.
-        let _ = self.leave.try_send(patience);
+        let _ = self.leave.try_send(timeout);
     }
 
-    /// Lets the worker leave: it takes no new runs, current ones have `patience` to end and are then told to, results are reported, and the
-    /// leader is told goodbye. Returns when the worker has ended, at most some seconds after the patience and the grace.
+    /// Lets the worker leave: it takes no new runs, current ones have `timeout` to end and are then told to, results are reported, and the
+    /// leader is told goodbye. Returns when the worker has ended, at most some seconds after the timeout and the grace.
     ///
-    /// May be called again to shorten the patience.
-    pub async fn drain(&self, patience: Duration) {
+    /// May be called again to shorten the timeout.
+    pub async fn drain(&self, timeout: Duration) {
         // Fails if the worker has ended.
-        let _ = self.leave.send(patience).await;
+        let _ = self.leave.send(timeout).await;
         let _ = self.status.clone().wait_for(|status| status.gone).await;
     }
 
     /// Lets the worker leave because its daemon stops. Commands and containers continue, and the next worker on this folder adopts them. Other
     /// runs are [drained](Self::drain), and so are all if none can survive the daemon.
-    pub async fn stop(&self, patience: Duration) {
+    pub async fn stop(&self, timeout: Duration) {
         // No new runs, and no end of current ones, until it is known which can stay.
         self.begin_drain(Duration::MAX);
         match (survival::reason_runs_cannot_survive().await, &self.supervision) {
-            (Some(reason), _) => tracing::info!(reason, ?patience, "runs cannot survive; waiting for them"),
+            (Some(reason), _) => tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them"),
             (None, Some(supervision)) => supervision.announce_shutdown(),
             (None, None) => {}
         }
-        self.drain(patience).await;
+        self.drain(timeout).await;
     }
 
-    /// Ends the worker and its runs: [`drain`](Self::drain) without patience.
+    /// Ends the worker and its runs: [`drain`](Self::drain) without timeout.
     pub async fn shutdown(&self) {
         self.drain(Duration::ZERO).await;
     }

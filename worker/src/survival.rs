@@ -9,7 +9,7 @@ use tokio::time::timeout;
 /// Programs that start a container's main process, and end with it.
 const CONTAINER_INITS: [&str; 5] = ["tini", "docker-init", "dumb-init", "podman-init", "catatonit"];
 /// Time for systemd to say whether the machine shuts down. Without an answer, the runs continue.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns why the processes of runs end soon after this one, if they do.
 pub(crate) async fn reason_runs_cannot_survive() -> Option<&'static str> {
@@ -35,7 +35,7 @@ async fn is_shutting_down() -> bool {
     command.arg("is-system-running").stdin(Stdio::null()).kill_on_drop(true);
     // Newer versions would report their exit to systemd, as if they were this service.
     command.env_remove("NOTIFY_SOCKET");
-    match timeout(ANSWER_TIMEOUT, command.output()).await {
+    match timeout(RESPONSE_TIMEOUT, command.output()).await {
         Ok(Ok(answer)) if !answer.stdout.is_empty() => answer.stdout.trim_ascii() == b"stopping",
         answer => {
             tracing::warn!(?answer, "systemd does not say whether the machine shuts down");

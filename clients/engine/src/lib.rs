@@ -274,7 +274,7 @@ impl Engine {
             }
             Event::Ended(token, result) => self.held.on_ended(token, result),
             Event::Detached(token) => self.held.detach_running_attempt(token),
-            Event::Leave(patience) => self.on_shutdown_requested(patience),
+            Event::Leave(timeout) => self.on_shutdown_requested(timeout),
         }
         self.run_timers();
     }

@@ -192,8 +192,8 @@ impl Engine {
     }
 
     /// Begins to leave, or shortens the time to do so.
-    pub(crate) fn on_shutdown_requested(&mut self, patience: Duration) {
-        let stop_at = self.now.saturating_add(patience);
+    pub(crate) fn on_shutdown_requested(&mut self, timeout: Duration) {
+        let stop_at = self.now.saturating_add(timeout);
         if let Some(leaving) = &mut self.timers.leaving {
             leaving.stop_at = leaving.stop_at.min(stop_at);
             return;

@@ -134,10 +134,10 @@ impl CommandExecutor {
             // Few commands write a result, and this one may be meant to free the disk.
             tracing::warn!(run = %job.run, error = %e, "result file not created");
         }
-        let birth = || self.build_launch(job, action, place.clone(), &input);
+        let launch = || self.build_launch(job, action, place.clone(), &input);
         let ended = match &self.supervision {
-            Some(supervision) => self.run_supervised(supervision, job, birth, stop, output).await,
-            None => run_unsupervised(birth, stop, output).await.map(Some),
+            Some(supervision) => self.run_supervised(supervision, job, launch, stop, output).await,
+            None => run_unsupervised(launch, stop, output).await.map(Some),
         };
         match ended.unwrap_or_else(|e| Some(ProcessEnd::NotStarted(e).into())) {
             Some(ended) => self.judge_with_inspection(job, action, ended, place).await,
@@ -232,21 +232,21 @@ impl CommandExecutor {
         &self,
         supervision: &SupervisorManager,
         job: &Job,
-        birth: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
+        launch: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> io::Result<Option<ProcessOutcome>> {
         let file = self.outside.reserve_command_file(job.token).await?;
         let mut requests = 1;
         loop {
-            let leave = tokio::select! {
+            let permit = tokio::select! {
                 biased;
                 () = stop.wait_for_urgency(StopUrgency::Terminate) => return Ok(None),
-                leave = supervision.acquire_start_permit() => leave,
+                permit = supervision.acquire_start_permit() => permit,
             };
-            let (birth, pipe) = birth()?;
+            let (launch, pipe) = launch()?;
             let record = self.outside.encode(job, "", StartTime::now(&self.clock));
-            let ended = match supervision.start(job, birth, &file, record, leave, requests > 1).await {
+            let ended = match supervision.start(job, launch, &file, record, permit, requests > 1).await {
                 Ok(process) => monitor_process(supervision, process, pipe, stop, output).await,
                 Err(e) => ProcessEnd::NotStarted(e).into(),
             };
@@ -308,9 +308,9 @@ impl CommandExecutor {
             keep_processes: action.keep_processes,
             ..ProcessSpec::default()
         };
-        let birth =
+        let launch =
             ProcessLaunch { spec, stdin: (!input.is_empty()).then(|| input_file(input)).transpose()?, output: writer };
-        Ok((birth, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
+        Ok((launch, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
     }
 
     /// The task's own stands above the worker's, and what says which run it is above both.
@@ -359,12 +359,12 @@ fn input_file(bytes: &[u8]) -> io::Result<File> {
 
 /// Runs a process without a supervisor.
 async fn run_unsupervised(
-    birth: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
+    launch: impl Fn() -> io::Result<(ProcessLaunch, pipe::Receiver)>,
     stop: &mut StopSignal,
     output: &mut OutputWriter,
 ) -> io::Result<ProcessOutcome> {
-    let (birth, pipe) = birth()?;
-    let mut process = spawn_process_group(birth)?;
+    let (launch, pipe) = launch()?;
+    let mut process = spawn_process_group(launch)?;
     let (mut told, mut why, mut is_open) = (StopUrgency::None, None, true);
     let mut pump = pin!(copy_output(pipe, output));
     loop {
@@ -386,16 +386,17 @@ async fn run_unsupervised(
     Ok(ProcessOutcome { end, why, usage: None })
 }
 
-fn spawn_process_group(birth: ProcessLaunch) -> io::Result<ProcessGroup> {
-    let spec = birth.spec;
-    let errors = birth.output.try_clone()?;
+fn spawn_process_group(launch: ProcessLaunch) -> io::Result<ProcessGroup> {
+    let spec = launch.spec;
+    let errors = launch.output.try_clone()?;
     let (program, args) = spec.argv.split_first().ok_or(ErrorKind::InvalidInput)?;
     let mut command = Command::new(program);
     command.args(args).env_clear().envs(spec.env);
-    let input = birth.stdin.map_or_else(Stdio::null, Stdio::from);
-    command.stdin(input).stdout(birth.output).stderr(errors);
-    let birth = pre_exec::PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
-    pre_exec::set_pre_exec(command.as_std_mut(), birth);
+    let input = launch.stdin.map_or_else(Stdio::null, Stdio::from);
+    command.stdin(input).stdout(launch.output).stderr(errors);
+    let launch =
+        pre_exec::PreExec::new(spec.entry.as_deref(), &spec.dirs, spec.user.as_ref(), spec.umask, spec.limits)?;
+    pre_exec::set_pre_exec(command.as_std_mut(), launch);
     ProcessGroup::spawn(&mut command)
 }
 

@@ -41,7 +41,7 @@ const RETRY_AFTER_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 const RETRY_AFTER_MS_DEFAULT: u64 = 10 * 1000;
 
 /// Matching a large expression can take minutes, and decompressing seconds.
-static ANSWER_THREADS: NamespaceThreads = NamespaceThreads::new(1);
+static RESPONSE_THREADS: NamespaceThreads = NamespaceThreads::new(1);
 
 /// Sends requests.
 pub struct HttpExecutor {
@@ -115,7 +115,7 @@ impl HttpExecutor {
                     Ok(()) => success(&action, body),
                     Err(problem) => Outcome::failure(format!("answered {status}, but {problem}")),
                 };
-                let judged = ANSWER_THREADS.offload(&job.namespace, judge).await;
+                let judged = RESPONSE_THREADS.offload(&job.namespace, judge).await;
                 judged.unwrap_or_else(Outcome::stopped)
             }
             Ok(body) => success(action, body),
@@ -295,7 +295,7 @@ async fn read_body(
     let (text, problem) = match encoding {
         _ if is_streamed => return Ok(kept),
         Some(encoding) => {
-            let decoded = ANSWER_THREADS.offload(&job.namespace, move || encoding.decode(&kept));
+            let decoded = RESPONSE_THREADS.offload(&job.namespace, move || encoding.decode(&kept));
             decoded.await.ok_or("the worker stops")?
         }
         None => (kept, None),

@@ -205,12 +205,12 @@ impl KubernetesExecutor {
                 let wait = WaitReason::for_job(api, &found, pod.as_ref()).await;
                 self.report_wait_reason(job, wait.as_ref());
                 // Each kind of wait has its own time.
-                let patience = wait.as_ref().map(WaitReason::timeout);
-                since = since.filter(|(before, _)| Some(*before) == patience);
-                if let Some((wait, patience)) = wait.zip(patience)
-                    && since.get_or_insert((patience, Instant::now())).1.elapsed() >= patience
+                let timeout = wait.as_ref().map(WaitReason::timeout);
+                since = since.filter(|(before, _)| Some(*before) == timeout);
+                if let Some((wait, timeout)) = wait.zip(timeout)
+                    && since.get_or_insert((timeout, Instant::now())).1.elapsed() >= timeout
                 {
-                    let (time, reason) = (format_timeout(patience), wait.reason());
+                    let (time, reason) = (format_timeout(timeout), wait.reason());
                     return JobEnd::Stuck(format!("the pod has not started within {time}: {reason}"));
                 }
             }

@@ -141,9 +141,9 @@ impl Journal {
         self.write_within(record, if is_awaited { Duration::ZERO } else { SYNC_BATCH_DELAY });
     }
 
-    /// Like [`write`](Self::write), but the record waits for the next sync, or for `patience`.
-    pub(crate) fn write_within(&self, record: Record, patience: Duration) {
-        self.writer.submit(WriterCommand::Write(record), patience);
+    /// Like [`write`](Self::write), but the record waits for the next sync, or for `max_delay`.
+    pub(crate) fn write_within(&self, record: Record, max_delay: Duration) {
+        self.writer.submit(WriterCommand::Write(record), max_delay);
     }
 
     /// A session was opened under the newest number. The next opening gets another one.

@@ -62,13 +62,13 @@ impl Writer {
         Ok(Writer::Thread { queue, thread: Some(thread) })
     }
 
-    /// Has an order carried out after `patience` at the latest.
-    pub(super) fn submit(&self, order: WriterCommand, patience: Duration) {
+    /// Has an order carried out after `max_delay` at the latest.
+    pub(super) fn submit(&self, order: WriterCommand, max_delay: Duration) {
         match self {
             Writer::Thread { queue, .. } => {
                 let mut state = queue.state.lock();
                 state.orders.push(order);
-                let due = Instant::now() + patience;
+                let due = Instant::now() + max_delay;
                 if state.due.is_none_or(|known| due < known) {
                     state.due = Some(due);
                     drop(state);

@@ -98,8 +98,8 @@ pub(super) fn scan(root: &Path) -> io::Result<Vec<(OutputId, u64, Timestamp)>> {
             let Ok(meta) = entry.metadata() else { continue };
             let mut bytes = meta.len();
             let mut ended = modified_at(&meta);
-            for piece in entries(&id.rotated_files_dir(root)).unwrap_or_default() {
-                if let Ok(meta) = piece.metadata() {
+            for file in entries(&id.rotated_files_dir(root)).unwrap_or_default() {
+                if let Ok(meta) = file.metadata() {
                     bytes += meta.len();
                     ended = ended.max(modified_at(&meta));
                 }

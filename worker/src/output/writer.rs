@@ -25,7 +25,7 @@ pub struct OutputWriter {
     /// Bytes of them still on disk.
     kept: u64,
     /// Starts of the pieces after the head that are still there, with their sizes.
-    pieces: VecDeque<(u64, u64)>,
+    rotated_files: VecDeque<(u64, u64)>,
     /// The marks of the open file.
     marks: MarkWriter,
     /// Line ends written in all.
@@ -53,7 +53,7 @@ impl OutputWriter {
             file: None,
             len: 0,
             kept: 0,
-            pieces: VecDeque::new(),
+            rotated_files: VecDeque::new(),
             tail: ReportedOutput::default(),
             marks: MarkWriter::default(),
             lines: 0,
@@ -177,7 +177,7 @@ impl OutputWriter {
             file.flush().await?;
             self.len += now.len() as u64;
             self.kept += now.len() as u64;
-            if let Some((_, size)) = self.pieces.back_mut() {
+            if let Some((_, size)) = self.rotated_files.back_mut() {
                 *size += now.len() as u64;
             }
             bytes = rest;
@@ -192,15 +192,15 @@ impl OutputWriter {
         if self.len == 0 {
             return Ok((create(self.id.head_path(root)).await?, limits.first_file_bytes()));
         }
-        if self.pieces.len() == 2
-            && let Some((start, size)) = self.pieces.pop_front()
+        if self.rotated_files.len() == 2
+            && let Some((start, size)) = self.rotated_files.pop_front()
         {
             tokio::fs::remove_file(self.id.rotated_file_path(root, start)).await?;
             tokio::fs::remove_file(self.id.marks_path(root, start)).await?;
             self.kept -= size;
         }
         let file = create(self.id.rotated_file_path(root, self.len)).await?;
-        self.pieces.push_back((self.len, 0));
+        self.rotated_files.push_back((self.len, 0));
         Ok((file, self.len + limits.rotated_file_bytes()))
     }
 }

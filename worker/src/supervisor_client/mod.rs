@@ -66,7 +66,7 @@ struct Inner {
     /// The lease of the worker's session.
     lease: watch::Sender<Option<Lease>>,
     departure: watch::Sender<ShutdownStage>,
-    births: Arc<Semaphore>,
+    start_permits: Arc<Semaphore>,
     /// Started with the first process, and again when it has died.
     server: Mutex<Option<ForkServer>>,
     /// Supervisors that wait for another run, the longest idle first. Some may have exited.
@@ -129,7 +129,7 @@ impl SupervisorManager {
             cgroups,
             lease: watch::Sender::new(None),
             departure: watch::Sender::new(ShutdownStage::None),
-            births: Arc::new(Semaphore::new(CONCURRENT_STARTS_PER_CORE * cores)),
+            start_permits: Arc::new(Semaphore::new(CONCURRENT_STARTS_PER_CORE * cores)),
             server: Mutex::default(),
             idle: Mutex::default(),
         })))
@@ -139,13 +139,13 @@ impl SupervisorManager {
     pub(super) async fn acquire_start_permit(&self) -> StartPermit {
         StartPermit {
             // It is never closed.
-            _permit: self.0.births.clone().acquire_owned().await.ok(),
+            _permit: self.0.start_permits.clone().acquire_owned().await.ok(),
         }
     }
 
     /// Whether another command would have to wait for its [`leave`](Self::acquire_start_permit).
     pub(super) fn is_saturated(&self) -> bool {
-        self.0.births.available_permits() == 0
+        self.0.start_permits.available_permits() == 0
     }
 
     /// Tells every supervisor of runs that need contact that there is a newer lease.
@@ -251,10 +251,10 @@ impl SupervisorManager {
     pub(super) async fn start(
         &self,
         job: &Job,
-        birth: ProcessLaunch,
+        launch: ProcessLaunch,
         attempt: &AttemptFile,
         record: Vec<u8>,
-        leave: StartPermit,
+        permit: StartPermit,
         is_repeated: bool,
     ) -> io::Result<SupervisedProcess> {
         let inner = &*self.0;
@@ -270,13 +270,13 @@ impl SupervisorManager {
             leaf: leaf.clone(),
             record,
             secrets: secrets.collect(),
-            ..birth.spec
+            ..launch.spec
         };
         let description = spec.encode()?;
         let files = Files {
             attempt: attempt.as_fd(),
-            output: birth.output.as_fd(),
-            input: birth.stdin.as_ref().map(AsFd::as_fd),
+            output: launch.output.as_fd(),
+            input: launch.stdin.as_ref().map(AsFd::as_fd),
         };
         let idle = (!is_repeated).then(|| inner.send_to_idle_supervisor(&description, &files));
         let (supervisor, taken) = match idle.flatten() {
@@ -294,7 +294,7 @@ impl SupervisorManager {
         let written = timeout(SPEC_WRITE_TIMEOUT, write_all(&supervisor.socket, &description[taken..])).await;
         let _ = written.map_err(|_| Errno::AGAIN)?;
         let renewals = spec.lease.map(|_| renewals);
-        Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, leaf, leave))
+        Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, leaf, permit))
     }
 
     /// Continues a supervisor and the fork server if they were stopped. Otherwise the worker would keep its lease and its runs, and start none

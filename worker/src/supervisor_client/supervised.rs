@@ -70,7 +70,7 @@ pub(crate) struct SupervisedProcess {
     renewals: Option<watch::Receiver<Option<Lease>>>,
     leaf: Option<RunCgroup>,
     /// Until the process has started, or never will.
-    leave: Option<StartPermit>,
+    permit: Option<StartPermit>,
     main: Option<Pid>,
     /// Orders for after the start. Before it, only the description is in the socket, so unread bytes prove that nothing was started.
     orders: String,
@@ -92,7 +92,7 @@ impl SupervisedProcess {
         supervisor: Supervisor,
         renewals: Option<watch::Receiver<Option<Lease>>>,
         leaf: Option<RunCgroup>,
-        leave: StartPermit,
+        permit: StartPermit,
     ) -> Self {
         Self {
             supervision,
@@ -100,7 +100,7 @@ impl SupervisedProcess {
             inbox: Vec::new(),
             renewals,
             leaf,
-            leave: Some(leave),
+            permit: Some(permit),
             main: None,
             orders: String::new(),
             end: None,
@@ -177,7 +177,7 @@ impl SupervisedProcess {
 
     /// Lets the next command start, although this one has not.
     pub(crate) fn release_start_permit(&mut self) {
-        self.leave = None;
+        self.permit = None;
     }
 
     /// Sends a line, once the process has started: before that, its supervisor reads none.
@@ -231,7 +231,7 @@ impl SupervisedProcess {
     fn handle_message(&mut self, line: &str) {
         let (word, rest) = line.split_once(' ').unwrap_or((line, ""));
         if matches!(word, "started" | "failed") {
-            self.leave = None;
+            self.permit = None;
         }
         let number = || rest.parse::<i32>().ok();
         match word {
@@ -295,9 +295,9 @@ mod tests {
         let program = "/no/such/program".into();
         let supervision =
             SupervisorManager::new(program, dir.path(), Duration::ZERO, ProcessContainment::Subreaper).unwrap();
-        let leave = supervision.acquire_start_permit().await;
+        let permit = supervision.acquire_start_permit().await;
         let supervisor = Supervisor { socket: tokio::net::UnixStream::from_std(ours).unwrap().into(), pid: None };
-        (SupervisedProcess::new(supervision, supervisor, None, None, leave), theirs)
+        (SupervisedProcess::new(supervision, supervisor, None, None, permit), theirs)
     }
 
     async fn reap_after_hang_up(mut process: SupervisedProcess, supervisor: Socket) -> ProcessOutcome {

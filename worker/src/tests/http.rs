@@ -55,7 +55,7 @@ async fn expression_that_waits_for_its_thread_ends_with_the_timeout() {
     let (url, _served) = server(EMPTY_RESPONSE).await;
     let mut job = http_job(3, HttpAction { expect: Some("ok".into()), timeout_ms: Some(200), ..get(&url) });
     job.namespace = "busy".into();
-    assert!(ANSWER_THREADS.offload("busy", move || released.recv()).now_or_never().is_none());
+    assert!(RESPONSE_THREADS.offload("busy", move || released.recv()).now_or_never().is_none());
     let finished = RunnerHarness::new().run(&job).await;
     assert_eq!(finished.verdict, failure("no full answer within 200ms"));
     drop(release);

@@ -21,9 +21,9 @@ const CONTAINER_ARG: &str = "container";
 /// Pause before an engine that did not do what it should is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 /// Time for an answer, in addition to the time that the container has to end.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// More than an engine says about one container.
-const ANSWER_BYTES_MAX: u64 = 4 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A container and its supervision.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -140,11 +140,13 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
                 let _ = file.set_stop_reason(why);
                 let stop = format!("{path}/stop?t={}", left.as_secs());
                 // The next look shows whether it has worked.
-                let _ = call_engine(&spec.engine, "POST", &stop, left + ANSWER_TIMEOUT);
+                let _ = call_engine(&spec.engine, "POST", &stop, left + RESPONSE_TIMEOUT);
                 left = Duration::ZERO;
             }
             // A start that is still under way fails once the container is gone.
-            Ok(State::Created) => drop(call_engine(&spec.engine, "DELETE", &format!("{path}?force=1"), ANSWER_TIMEOUT)),
+            Ok(State::Created) => {
+                drop(call_engine(&spec.engine, "DELETE", &format!("{path}?force=1"), RESPONSE_TIMEOUT))
+            }
             // Neither engine nor worker are there any more.
             Err(_) if file.is_deleted() => return,
             Err(_) => {}
@@ -154,7 +156,7 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
 }
 
 fn fetch_container_state(engine: &Path, path: &str) -> io::Result<State> {
-    let (status, answer) = call_engine(engine, "GET", &format!("{path}/json"), ANSWER_TIMEOUT)?;
+    let (status, answer) = call_engine(engine, "GET", &format!("{path}/json"), RESPONSE_TIMEOUT)?;
     match status {
         404 => Ok(State::Over),
         200 => Ok(parse_state(&answer)),
@@ -174,14 +176,14 @@ fn parse_state(description: &str) -> State {
 }
 
 /// Sends a request to the engine, and returns status and answer. HTTP/1.0 has neither chunks nor further requests.
-fn call_engine(engine: &Path, method: &str, path: &str, patience: Duration) -> io::Result<(u16, String)> {
+fn call_engine(engine: &Path, method: &str, path: &str, timeout: Duration) -> io::Result<(u16, String)> {
     let mut stream = UnixStream::connect(engine)?;
-    stream.set_read_timeout(Some(patience))?;
-    stream.set_write_timeout(Some(patience))?;
+    stream.set_read_timeout(Some(timeout))?;
+    stream.set_write_timeout(Some(timeout))?;
     let request = format!("{method} {path} HTTP/1.0\r\nHost: engine\r\nContent-Length: 0\r\n\r\n");
     stream.write_all(request.as_bytes())?;
     let mut answer = Vec::new();
-    stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer)?;
+    stream.take(RESPONSE_BYTES_MAX).read_to_end(&mut answer)?;
     let answer = String::from_utf8_lossy(&answer).into_owned();
     let status = answer.split(' ').nth(1).and_then(|status| status.parse().ok());
     Ok((status.ok_or(ErrorKind::InvalidData)?, answer))

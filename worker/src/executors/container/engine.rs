@@ -19,7 +19,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Time for an answer. On a busy machine, an engine needs seconds to create a container.
-const ANSWER_TIMEOUT_S: u64 = 60;
+const RESPONSE_TIMEOUT_S: u64 = 60;
 /// Pause before an engine is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
 /// How long an engine that does not answer is asked again before something has started.
@@ -111,7 +111,7 @@ impl Engine {
         let path =
             socket.to_str().ok_or_else(|| EngineError::Refused("the path of its socket is not UTF-8".to_owned()))?;
         Ok(Self {
-            docker: Docker::connect_with_unix(path, ANSWER_TIMEOUT_S, API_DEFAULT_VERSION)?,
+            docker: Docker::connect_with_unix(path, RESPONSE_TIMEOUT_S, API_DEFAULT_VERSION)?,
             socket: socket.to_owned(),
         })
     }

@@ -10,9 +10,9 @@ use std::time::Duration;
 use tokio::time::timeout;
 
 /// Time for an answer.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(20);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Objects are smaller: etcd stores at most 1.5 MiB.
-const ANSWER_BYTES_MAX: usize = 16 * 1024 * 1024;
+const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Why the API has not done something.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -141,8 +141,8 @@ impl Api {
     pub async fn call(&self, method: Method, path: String, body: String) -> Result<Value, ApiError> {
         let response = self.send(method, path, body).await?;
         let status = response.status();
-        let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect();
-        let body = match timeout(ANSWER_TIMEOUT, body).await {
+        let body = Limited::new(response.into_body(), RESPONSE_BYTES_MAX).collect();
+        let body = match timeout(RESPONSE_TIMEOUT, body).await {
             Ok(Ok(body)) => body.to_bytes(),
             Ok(Err(e)) => return Err(ApiError::Silent(e.to_string())),
             Err(_) => return Err(ApiError::Silent("its answer has no end".to_owned())),
@@ -163,10 +163,10 @@ impl Api {
         let request = Request::builder().method(method).uri(path);
         let request = request.header("content-type", "application/json").body(Body::from(body.into_bytes()));
         let request = request.map_err(|e| ApiError::Refused(e.to_string()))?;
-        match timeout(ANSWER_TIMEOUT, self.client.send(request)).await {
+        match timeout(RESPONSE_TIMEOUT, self.client.send(request)).await {
             Ok(Ok(response)) => Ok(response),
             Ok(Err(e)) => Err(ApiError::Silent(format_error_chain(&e))),
-            Err(_) => Err(ApiError::Silent(format!("no answer within {} s", ANSWER_TIMEOUT.as_secs()))),
+            Err(_) => Err(ApiError::Silent(format!("no answer within {} s", RESPONSE_TIMEOUT.as_secs()))),
         }
     }
 }
