@@ -52,8 +52,8 @@ pub(crate) fn current_agreement(core: &RaftGroup) -> Option<BootstrapAgreement> 
     core.agreed.lock().clone()
 }
 
-/// Whether this node's log is lost, and with it the votes that the node has given. It must not serve peers: it could vote twice in a term, and
-/// the first message would make the log look like one that is merely behind.
+/// Whether this node's log is lost, and with it the votes that the node has given. It must not serve peers: it could vote twice in a term,
+/// and the first message would make the log look like one that is merely behind.
 pub(crate) fn has_lost_log(core: &RaftGroup) -> bool {
     let log = &core.log_store;
     let is_empty = log.vote().is_none() && log.last_purged_position().is_none() && log.first_index().is_none();
@@ -173,7 +173,7 @@ async fn negotiate_agreement(core: &RaftGroup) -> Result<AgreementOutcome, RaftE
     }
 }
 
-/// Builds the agreement from the answers of all members.
+/// Builds the agreement from the replies of all members.
 fn build_agreement(node: u64, replies: &[(&String, HelloReply)]) -> Result<BootstrapAgreement, RaftError> {
     let mut members = BTreeMap::new();
     for (address, reply) in replies {
@@ -257,7 +257,7 @@ async fn create_cluster(core: &RaftGroup, agreement: BootstrapAgreement) -> Resu
                 // A member that has adopted the cluster id has seen all members agree.
                 Ok(belongs) => all_agreed |= belongs,
                 Err(BootstrapError::Temporary(why)) => waiting.push(format!("{}: {why}", addresses.peer_address)),
-                // `check_agreed` accepts the cluster of this agreement, and no other.
+                // `check_same_agreement` accepts the cluster of this agreement, and no other.
                 Err(BootstrapError::Exists(cluster)) => {
                     let why = format!("{} belongs to cluster {}", addresses.peer_address, hex(&cluster));
                     return Err(RaftError::Bootstrap(why));

@@ -1,4 +1,7 @@
 //! State shared by the tasks of one replica.
+//!
+//! Elections, proposals, reads and the peer service each run as tasks with a reference to one [`RaftGroup`]. It holds their handles and
+//! answers simple questions about members and the leader. It has no loop of its own.
 
 use crate::agreement::BootstrapAgreement;
 use crate::error::ProposeError;

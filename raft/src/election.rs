@@ -1,8 +1,8 @@
 //! The timers of consensus: when a leader sends heartbeats, when a node asks for votes, and when it gives one.
 //!
-//! openraft's own timers are fixed, and tie the timeout of each call to them: a heartbeat counts only if it is answered within one interval,
-//! and a vote within one election timeout. On a busy machine neither is. So they are switched off, its lease is long and bypassed, and this
-//! module decides. None of it concerns safety: any node may ask for votes at any time, and reads never rely on a lease.
+//! openraft's own timers are fixed, and tie the timeout of each call to them: a heartbeat counts only if it is answered within one
+//! interval, and a vote within one election timeout. On a busy machine neither is. So they are switched off, its lease is long and
+//! bypassed, and this module decides. None of it concerns safety: any node may ask for votes at any time, and reads never rely on a lease.
 //!
 //! - A follower that hears its leader has a *lease*, and helps to elect nobody else. After the lease and a random time, it asks the voters
 //!   whether they would elect it (pre-vote). Only if a quorum would, it begins a new term.
@@ -119,7 +119,7 @@ pub(crate) fn answer_pre_vote(core: &RaftGroup, request: &VoteRequest<TypeConfig
     answer
 }
 
-/// Returns the answer to a candidate that gets no vote.
+/// Returns the reply to a candidate that gets no vote.
 pub(crate) fn denied_vote_response(core: &RaftGroup) -> VoteResponse<TypeConfig> {
     let vote = core.raft.server_metrics().borrow_watched().vote;
     VoteResponse::new(vote, core.raft.data_metrics().borrow_watched().last_log, false)

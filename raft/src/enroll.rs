@@ -1,4 +1,7 @@
 //! How a node gets the cluster key: from a member, with a join token or as a member that has lost the key.
+//!
+//! This is the client side, which runs before the node has a replica. It checks the server's identity before it sends the token, and leaves
+//! retries to its caller.
 
 use crate::net::{CALL_TIMEOUT, DIAL_TIMEOUT};
 use sched_proto::peer::enter_reply::Outcome;
@@ -13,7 +16,7 @@ use tonic::{Code, Status};
 #[tonic::async_trait]
 pub trait KeyHolder: Send + Sync {
     /// Uses up the join token of a new node. Called on the leader only. A repeated call of the same node succeeds, because it may not have
-    /// got its answer.
+    /// got its reply.
     ///
     /// # Errors
     /// The token is not valid, or this could not be decided.
@@ -119,7 +122,7 @@ fn unavailable_error(address: &str, problem: &str) -> EnrollError {
     EnrollError::Unavailable { address: address.to_owned(), problem: problem.to_owned() }
 }
 
-/// Returns the cause of a transport error, which alone says something.
+/// Returns the innermost cause of a transport error, because the outer messages are generic.
 fn root_cause(error: &dyn Error) -> String {
     let mut cause = error;
     while let Some(next) = cause.source() {

@@ -1,4 +1,6 @@
 //! Errors of the public API.
+//!
+//! They tell a caller what it may assume: that nothing has changed, or that the outcome is unknown. None contains a type of openraft.
 
 use crate::role::Leader;
 use sched_core::Rejection;

@@ -1,4 +1,6 @@
 //! Keeps the first failure of log, tables or snapshots, because openraft reports failures as text without a source.
+//!
+//! Later failures are usually consequences of the first, so the operator is shown only that one.
 
 use crate::error::FatalError;
 use std::fmt::Display;

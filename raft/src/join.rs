@@ -1,4 +1,7 @@
 //! Membership changes after the bootstrap: joining, moving and removing nodes.
+//!
+//! A node asks any member, which points it to the leader. The leader calls the node back before it changes the membership, so a wrong
+//! address never gets in. New nodes join as learners; the caller of this crate decides who votes.
 
 use crate::core::{RaftGroup, not_leader_reply};
 use crate::error::RaftError;
@@ -28,7 +31,7 @@ const JOIN_RETRY_PAUSE: Duration = Duration::from_millis(500);
 const RETRIES_PER_LOG_LINE: u32 = 10;
 /// Timeout of a membership change: two quorum rounds, and the time for a learner to catch up before it votes.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Timeout of one member's answer.
+/// Timeout of one member's reply.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout of a join request.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
@@ -87,7 +90,7 @@ pub(crate) async fn request_membership(core: &RaftGroup) -> Result<(), RaftError
     }
 }
 
-/// The leader's answer to a join request.
+/// The leader's reply to a join request.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum MemberStatus {
     Member,
@@ -154,7 +157,7 @@ pub(crate) async fn handle_request(core: &RaftGroup, sender: &Peer, request: &Jo
 async fn admit_member(core: &RaftGroup, sender: &Peer, request: &JoinRequest) -> Result<MemberStatus, RaftError> {
     let (node, address) = (sender.node, &request.peer_address);
     crate::options::check_address("peer_address", address)?;
-    // The second case: the removal is not applied yet.
+    // `is_removed` covers a removal that is committed but not applied yet.
     let is_removed = core.was_removed(node) || (request.was_member && core.is_removed(node));
     if !is_removed {
         let added = add_or_update_member(core, node, address, Some(sender.key)).await;
@@ -220,8 +223,8 @@ async fn verify_address(core: &RaftGroup, node: u64, peer_address: &str) -> Resu
     })
 }
 
-/// Updates the membership when this node's name or address has changed. A node without messages from a leader also asks whether it is still a
-/// member, because a node that was removed while it was down is not notified.
+/// Updates the membership when this node's name or address has changed. A node without messages from a leader also asks whether it is still
+/// a member, because a node that was removed while it was down is not notified.
 pub(crate) async fn maintain_membership(core: &RaftGroup) {
     let mut roles = core.roles.subscribe();
     let mut seen = 0;

@@ -27,7 +27,7 @@
 //!
 //! # Invariants
 //!
-//! - A command is acknowledged only after it is synced on a majority and applied here. If that is uncertain, the answer is `Unknown`, and
+//! - A command is acknowledged only after it is synced on a majority and applied here. If that is uncertain, the reply is `Unknown`, and
 //!   the caller retries with the same request key.
 //! - The log is purged only up to a durable snapshot. The tables and their applied position are written together.
 //! - A message is accepted only if cluster, sender, receiver and group match, and an entry only if its checksums do.

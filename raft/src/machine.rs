@@ -3,8 +3,8 @@
 //! A batch of committed entries is applied to one staged view and written atomically, with the applied position and the current membership.
 //! After a crash, the tables therefore match some position of the log, never a mixture. All disk access runs on blocking threads.
 //!
-//! A small batch is first tried on the runtime's thread, because to wake another thread and be woken by it costs more than the batch. The try
-//! ends as soon as it would wait for the disk or has read too much. It leaves no trace: `apply` is pure, and nothing was written.
+//! A small batch is first tried on the runtime's thread, because to wake another thread and be woken by it costs more than the batch. The
+//! try ends as soon as it would wait for the disk or has read too much. It leaves no trace: `apply` is pure, and nothing was written.
 
 use crate::fault::FirstFailureCell;
 use crate::options::ApplyFn;
@@ -26,7 +26,7 @@ use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
-/// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the first answer.
+/// Maximum number of entries per batch. Limits the memory of staged changes and the delay of the first reply.
 const BATCH_ENTRIES_MAX: usize = 128;
 /// Maximum size of the entries per batch, for the same reasons.
 const BATCH_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -127,7 +127,7 @@ impl StateMachine {
         counters.applied_items.add(done.items);
         self.members = done.members;
         self.publish_removed_members();
-        // Publish the position and the effects before the proposers get their answers.
+        // Publish the position and the effects before the proposers get their replies.
         self.board.applied.send_replace(AppliedPosition { index: done.last.index(), term: log_id_term(&done.last) });
         // Without receivers, the effects are not needed.
         let _ = self.board.effects.send(done.effects.into());

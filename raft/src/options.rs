@@ -1,4 +1,6 @@
 //! Replica options and their checks.
+//!
+//! The network, the clock, the random seed and `apply` are options too, so that the simulation can run the real replica with its own.
 
 use crate::enroll::KeyHolder;
 use crate::error::{FatalError, RaftError};
@@ -32,10 +34,10 @@ pub const HEARTBEAT_MS_DEFAULT: u64 = 75;
 /// Default bounds of the election timeout.
 ///
 /// A follower waits for the lease (the upper bound) and then for its own random timeout. So an election begins 750 to 1000 ms after the
-/// last heartbeat, in half of all cases before 850 ms, and takes some tens of milliseconds. Ten heartbeats fit into this time, as in etcd, while on two
-/// busy cores single heartbeats are late by 100 ms and more. A follower that missed them all deposes no leader, because pre-vote requires
-/// that a majority missed them. The range keeps two followers from becoming candidates at once, which would cost another timeout.
-/// On a busy machine, all these times grow up to fourfold (`election.rs`).
+/// last heartbeat, in half of all cases before 850 ms, and takes some tens of milliseconds. Ten heartbeats fit into this time, as in etcd,
+/// while on two busy cores single heartbeats are late by 100 ms and more. A follower that missed them all deposes no leader, because
+/// pre-vote requires that a majority missed them. The range keeps two followers from becoming candidates at once, which would cost another
+/// timeout. On a busy machine, all these times grow up to fourfold (`election.rs`).
 pub const ELECTION_TIMEOUT_MS_DEFAULT: Range<u64> = 250..500;
 
 /// Replica options, created by [`Options::new`] and then changed field by field.

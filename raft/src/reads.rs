@@ -1,4 +1,7 @@
 //! Linearizable reads: one quorum round serves all waiting reads.
+//!
+//! The leader confirms with a quorum that it still leads, and names a log index. A read may proceed once its node has applied that index.
+//! No lease is used, so reads do not depend on clocks.
 
 use crate::core::RaftGroup;
 use crate::error::ProposeError;
@@ -50,7 +53,8 @@ pub(crate) async fn catch_up(core: &RaftGroup) {
     }
 }
 
-/// See [`crate::Replica::confirm_leadership`]. Unlike [`read_barrier`], it does not wait for the tables, and a follower does not ask the leader.
+/// See [`crate::Replica::confirm_leadership`]. Unlike [`read_barrier`], it does not wait for the tables, and a follower does not ask the
+/// leader.
 pub(crate) async fn confirm_leadership(core: &RaftGroup) -> Result<(), ProposeError> {
     let limit = Duration::from_millis(core.options.read_timeout_ms);
     tokio::select! {

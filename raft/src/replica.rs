@@ -1,4 +1,7 @@
 //! The public API: one replica of the log and of the tables.
+//!
+//! [`Replica::start`] connects storage, network and openraft, and starts the background tasks. Most other methods delegate to the module of
+//! their topic, so that callers never see a type of openraft.
 
 use crate::core::{Raft, RaftGroup};
 use crate::election;
@@ -56,8 +59,8 @@ impl Replica {
     /// Opens the log and the tables of group 0 and starts to serve peers. In the background, the node then bootstraps, joins or rejoins its
     /// cluster.
     ///
-    /// Returns before the node belongs to a cluster, so that it can already report its state: see [`bootstrap`](Self::watch_bootstrap_state) and
-    /// [`roles`](Self::watch_role).
+    /// Returns before the node belongs to a cluster, so that it can already report its state: see
+    /// [`watch_bootstrap_state`](Self::watch_bootstrap_state) and [`watch_role`](Self::watch_role).
     ///
     /// # Errors
     /// An option is invalid, or the data folder cannot be used.
@@ -125,7 +128,7 @@ impl Replica {
         answers.await
     }
 
-    /// Ends the delay of all commands of [`propose_within`](Self::propose_within_delay).
+    /// Ends the delay of all commands of [`propose_within_delay`](Self::propose_within_delay).
     pub fn flush_delayed_proposals(&self) {
         self.core.queue.flush();
     }
@@ -276,7 +279,7 @@ impl Replica {
 
     /// Adds a node as a learner, or updates the address of a member.
     ///
-    /// The node must first answer at this address under its own id.
+    /// The node must first reply at this address under its own id.
     ///
     /// # Errors
     /// This node does not lead, the address belongs to another node, or the change was not committed.

@@ -1,4 +1,6 @@
 //! Makes restored tables the state of a new cluster.
+//!
+//! A backup has tables but no log. This module adds what Raft needs to start from them: a membership, a snapshot and a vote.
 
 use crate::record::{Members, encode_members, encode_vote, to_log_id};
 use crate::types::{MemberInfo, Membership, StoredMembership, Vote};

@@ -1,4 +1,6 @@
 //! Roles, members and metrics, as seen by one node.
+//!
+//! These are plain values, so that other crates need no types of openraft. On a partitioned node they can be outdated.
 
 use sched_core::NodeId;
 

@@ -1,4 +1,6 @@
 //! Metrics counters, and the progress that apply publishes to the rest of the replica.
+//!
+//! Apply publishes through channels that never block, so a slow reader cannot delay it.
 
 use crate::role::Metrics;
 use sched_core::command::LeaderHint;

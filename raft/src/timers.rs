@@ -17,7 +17,7 @@ pub(crate) const TIMEOUT_FACTOR_MAX: u32 = 4;
 /// Time without trouble after which the timeouts halve.
 const TIMEOUT_DECAY_INTERVAL: Duration = Duration::from_secs(15);
 
-/// Leases without an answer of a quorum after which a leader gives up.
+/// Leases without a reply of a quorum after which a leader gives up.
 pub(crate) const LEASES_WITHOUT_QUORUM_MAX: u32 = 3;
 
 /// What a node knows of its leader's silence, and how long it waits.
@@ -37,12 +37,12 @@ struct State {
     silence: Option<Duration>,
     /// Time since this node last voted or asked for votes.
     waited: Duration,
-    /// Until when an election gets time for its writes. Absent while this node writes a vote.
+    /// No new election starts before this time, so that the current one can write its votes. `None` while this node writes a vote.
     writes_until: Option<Instant>,
     factor: u32,
     /// When the factor last grew or shrank.
     adapted_at: Instant,
-    /// The last term in which this node lost patience, and when it first did.
+    /// The last term in which this node's election timeout expired, and when it first did.
     expired: Option<(u64, Instant)>,
 }
 
@@ -88,7 +88,8 @@ impl ElectionTimers {
         Self::new(options.heartbeat_ms, spread)
     }
 
-    /// Returns the state as of now. [`crate::election::run`] reads it once per heartbeat, so a longer gap is time in which this node did not run.
+    /// Returns the state as of now. [`crate::election::run`] reads it once per heartbeat, so a longer gap is time in which this node did
+    /// not run.
     fn current_state(&self) -> MutexGuard<'_, State> {
         let mut state = self.state.lock();
         let now = Instant::now();

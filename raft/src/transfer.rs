@@ -1,4 +1,6 @@
 //! Leadership transfer before a shutdown.
+//!
+//! Without it, the cluster would have no leader for an election timeout. The voters are tried in turn, the most up-to-date one first.
 
 use crate::core::RaftGroup;
 use crate::error::RaftError;
@@ -45,8 +47,8 @@ fn pick_successor(core: &RaftGroup, turn: usize) -> Option<u64> {
     voters.get(turn.checked_rem(voters.len())?).copied()
 }
 
-/// Orders voters: reachable ones first, then by the length of their logs. A try with a voter that is down costs [`TRANSFER_ATTEMPT_TIMEOUT`] without a
-/// leader.
+/// Orders voters: reachable ones first, then by the length of their logs. A try with a voter that is down costs
+/// [`TRANSFER_ATTEMPT_TIMEOUT`] without a leader.
 fn rank_successors(mut voters: Vec<Member>) -> Vec<u64> {
     voters.sort_by_key(|member| (member.reachable != Some(true), member.lag_entries.unwrap_or(u64::MAX)));
     voters.into_iter().map(|member| member.node.0).collect()

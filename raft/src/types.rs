@@ -1,4 +1,6 @@
 //! The types of openraft's configuration, and the log entry that keeps its encoding.
+//!
+//! An entry is encoded once, and the same bytes go to the disk and to all peers. The format itself is in [`crate::record`].
 
 use bytes::Bytes;
 use openraft::entry::RaftEntry;
@@ -86,7 +88,7 @@ pub(crate) fn log_id_term(id: &LogId) -> u64 {
 pub(crate) struct MemberInfo {
     pub(crate) peer_address: String,
     pub(crate) client_address: String,
-    /// For people. They know a node by it when the node is gone.
+    /// Name for operators. It is in the membership so that it can be shown while the node is down.
     pub(crate) name: String,
     /// Hash of its public key. It never changes: only who has the key can change the rest.
     pub(crate) key: KeyHash,

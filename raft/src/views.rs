@@ -1,7 +1,8 @@
 //! The tables, and the view of them that all calls share until the next batch is applied.
 //!
 //! Each call needs a few small records: the token of its caller, the settings, the rules of a namespace. Between two batches they are the
-//! same for all calls. So the shared view reads each of them once, and a call neither locks the database for a view of its own nor reads it.
+//! same for all calls. So the shared view reads each of them once, and a call neither locks the database for a view of its own nor reads
+//! it.
 
 use parking_lot::Mutex;
 use sched_core::StorageFault;
@@ -24,7 +25,7 @@ impl TablesWithSharedView {
         Arc::new(Self { state, shared: Mutex::default() })
     }
 
-    /// Returns the tables. Change them only through [`change`](Self::modify_tables).
+    /// Returns the tables. Change them only through [`modify_tables`](Self::modify_tables).
     pub(crate) fn state_store(&self) -> &dyn StateStore {
         &*self.state
     }
@@ -38,7 +39,7 @@ impl TablesWithSharedView {
 
     /// Changes the tables. The change may be announced only after this returns: until then, calls can get the old view.
     pub(crate) fn modify_tables<T>(&self, change: impl FnOnce() -> T) -> T {
-        // First, so that the tables do not keep their old state for an unused view.
+        // Drop the shared view before the change too, so that the tables need not keep their old state for it.
         self.invalidate_shared_view();
         let changed = change();
         self.invalidate_shared_view();
@@ -105,7 +106,8 @@ impl View for SharedView {
     }
 }
 
-/// Runs `read` on a view that allows at most `records` in all. Returns `None` if there were more or a read failed, whatever `read` made of it.
+/// Runs `read` on a view that allows at most `records` in all. Returns `None` if there were more or a read failed, whatever `read` made of
+/// it.
 pub(crate) fn with_read_limit<T>(view: StateView, records: usize, read: impl FnOnce(StateView) -> T) -> Option<T> {
     let left = Arc::new(Mutex::new(Some(records)));
     let result = read(Box::new(ReadLimitedView { view, left: left.clone() }));

@@ -1,4 +1,6 @@
 //! Background tasks that observe consensus: role changes, fatal failures, snapshot and purge triggers.
+//!
+//! openraft publishes its state as metrics. These tasks turn changes of the metrics into actions, and end when the replica stops.
 
 use crate::core::RaftGroup;
 use crate::role::{Leader, Role};
@@ -13,7 +15,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Shortest time between two looks at the size of the log. It changes with every entry, and a wake-up for each would cost every node
+/// Shortest time between two checks of the size of the log. It changes with every entry, and a wake-up for each would cost every node
 /// processor time.
 const LOG_SIZE_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 

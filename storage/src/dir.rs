@@ -1,4 +1,7 @@
 //! The data folder: layout, identity and the lock against concurrent use by another process.
+//!
+//! The node id is created with the folder, because a node that has lost its log and vote must not return under its old id. So a folder that
+//! lacks its identity or its log is rejected instead of repaired.
 
 use crate::context::{GroupContext, Lock};
 use crate::error::{IoContext, REMEDY_REJOIN, Result, StorageError};
@@ -74,7 +77,7 @@ impl DataDir {
     }
 
     /// Opens an empty or new folder to restore a backup into it. What an interrupted restore has left is removed. Until
-    /// [`restored`](Self::finish_restore), no node can use the folder.
+    /// [`finish_restore`](Self::finish_restore), no node can use the folder.
     ///
     /// # Errors
     /// The folder contains something, or cannot be written.

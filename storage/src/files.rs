@@ -1,4 +1,6 @@
 //! Crash-safe file operations: write to a temporary file, sync, rename, sync the folder.
+//!
+//! A new name is durable only after its folder is synced, which is easy to forget. These helpers do it, and name the path in each error.
 
 use crate::error::{IoContext, Result, StorageError};
 use std::fs::{self, File};

@@ -32,7 +32,7 @@ pub trait Storage: Send + Sync {
     /// The file could not be written.
     fn save_bootstrap_agreement(&self, bytes: &[u8]) -> Result<()>;
 
-    /// Returns the data stored by [`save_formation`](Self::save_bootstrap_agreement).
+    /// Returns the data stored by [`save_bootstrap_agreement`](Self::save_bootstrap_agreement).
     ///
     /// # Errors
     /// The file could not be read or is damaged.

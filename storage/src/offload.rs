@@ -1,4 +1,6 @@
 //! Moves blocking work off the async threads.
+//!
+//! A read of the tables can wait for the disk, and would stall all other tasks of its thread meanwhile.
 
 use crate::error::{IoContext, StorageError};
 use std::path::Path;
@@ -11,8 +13,8 @@ const NICENESS: i32 = 5;
 
 /// Runs blocking work, such as reads of the tables and long computations, on the blocking thread pool.
 ///
-/// A single-threaded runtime has no other work to protect, so there it runs in place. The simulation relies on that: it needs the same order
-/// of events each time, and its clock stands still meanwhile.
+/// A single-threaded runtime has no other work to protect, so there it runs in place. The simulation relies on that: it needs the same
+/// order of events each time, and its clock stands still meanwhile.
 ///
 /// # Errors
 /// The work panicked on another thread.

@@ -1,4 +1,6 @@
 //! Limits the rate of bulk transfers, which would otherwise delay the log.
+//!
+//! The sender waits before each chunk. Unused time is not saved up, so a pause is never followed by a burst.
 
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -6,11 +8,11 @@ use tokio::time::{Instant, sleep_until};
 /// Delay that a transfer may make up for. Without it, each late timer would reduce the rate.
 const CATCH_UP_DELAY_MAX: Duration = Duration::from_millis(10);
 
-/// Spreads the pieces of a transfer over time.
+/// Spreads the chunks of a transfer over time.
 #[derive(Debug)]
 pub struct RateLimiter {
     bytes_per_second: u32,
-    /// Time of the next piece.
+    /// Time of the next chunk.
     next: Instant,
 }
 
@@ -20,7 +22,7 @@ impl RateLimiter {
         Self { bytes_per_second: bytes_per_second.max(1), next: Instant::now() }
     }
 
-    /// Waits until a piece of this size may be sent.
+    /// Waits until a chunk of this size may be sent.
     pub async fn wait(&mut self, bytes: usize) {
         let now = Instant::now();
         // After a long delay, the rest does not follow in a burst.

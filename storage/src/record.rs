@@ -1,4 +1,6 @@
 //! Records that storage itself reads: the folder's identity and the positions in log and tables.
+//!
+//! Log entries, votes and memberships are opaque bytes here, so this crate does not depend on the Raft library.
 
 use sched_core::ids::NodeId;
 use serde::{Deserialize, Serialize};

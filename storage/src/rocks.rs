@@ -1,4 +1,7 @@
 //! RocksDB settings, with the reason for each, and conversion of RocksDB errors.
+//!
+//! The log and the tables are separate databases, because the log is synced and short-lived while the tables are neither. They share one
+//! block cache. Files are checked when a database opens, so that damage shows at the start.
 
 mod manifest;
 
@@ -24,8 +27,8 @@ const RECYCLED_WAL_FILES: usize = 4;
 /// A file is compacted if this many of [`TOMBSTONE_WINDOW`] consecutive entries are deletions. Queues leave such files behind.
 const TOMBSTONES_IN_WINDOW: usize = 512;
 const TOMBSTONE_WINDOW: usize = 1024;
-/// Large tables that are not compacted early. Retention deletes their oldest keys while new ones arrive, so each new file overlaps the whole
-/// table, and would have all of it rewritten.
+/// Large tables that are not compacted early. Retention deletes their oldest keys while new ones arrive, so each new file overlaps the
+/// whole table, and would have all of it rewritten.
 const TABLES_WITHOUT_EARLY_COMPACTION: [Table; 4] = [Table::Tasks, Table::Status, Table::Runs, Table::Ended];
 
 /// Compression of the tables, the same in all levels. Tasks get ascending ids, so a file of theirs overlaps no other, and RocksDB moves it
@@ -34,8 +37,8 @@ const TABLE_COMPRESSION: DBCompressionType = DBCompressionType::Lz4;
 /// Number of new files of a table that are merged into older ones at once. More files save writes, but each read looks into all of them.
 const LEVEL0_COMPACTION_TRIGGER: i32 = 4;
 
-/// The block cache has four shards. RocksDB's default makes them as small as 512 KiB, and a file's filter can have twice that. A filter that
-/// does not fit into its shard is read again for every key.
+/// The block cache has four shards. RocksDB's default makes them as small as 512 KiB, and a file's filter can have twice that. A filter
+/// that does not fit into its shard is read again for every key.
 const CACHE_SHARD_BITS: i32 = 2;
 /// Size of the filter for the write buffer of remembered replies, as a share of all write buffers. Nearly every search there finds nothing.
 const REQUESTS_BLOOM_FILTER_SIZE_RATIO: f64 = 0.005;
@@ -135,8 +138,8 @@ impl DbFactory {
         let names = Table::ALL.iter().map(|t| t.name()).chain([rocksdb::DEFAULT_COLUMN_FAMILY_NAME]);
         let mut names: BTreeSet<String> = names.map(str::to_owned).collect();
         manifest::check(path, remedy)?;
-        // A newer release has more tables, which are empty until the cluster is upgraded. RocksDB opens a database only with all of them. If they
-        // cannot be listed, opening it says why.
+        // A newer release has more tables, which are empty until the cluster is upgraded. RocksDB opens a database only with all of them.
+        // If they cannot be listed, opening it says why.
         names.extend(DB::list_cf(&o, path).unwrap_or_default());
         let cfs = names.iter().map(|name| ColumnFamilyDescriptor::new(name, self.table_options(name)));
         let db = DB::open_cf_descriptors(&o, path, cfs).map_err(|e| convert_open_error(path, &e, remedy))?;

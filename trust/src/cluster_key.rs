@@ -1,4 +1,7 @@
 //! The cluster key: the secret that creates a cluster.
+//!
+//! The key signs the certificates of nodes. The admin token and the keys that encrypt secrets are derived from it, so an operator has only
+//! one file to protect.
 
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, encode_base32, sha256};
@@ -45,7 +48,8 @@ impl ClusterKey {
         Self::new(key, vec![certificate.into()])
     }
 
-    /// Returns a new key whose certificate this key signs. So clients that know only this key's fingerprint accept the new key's nodes, too.
+    /// Returns a new key whose certificate this key signs. So clients that know only this key's fingerprint accept the new key's nodes,
+    /// too.
     ///
     /// # Errors
     /// The system has no random numbers, there are too many certificates above the new one, or this key's certificate allows no authority
@@ -80,7 +84,7 @@ impl ClusterKey {
         let chain: Vec<CertificateDer<'static>> = certificates.map(|block| block.into_contents().into()).collect();
         check_chain(&chain, &key)?;
         let cluster = Self::new(key, chain)?;
-        // An authority can have limits that no check above knows. Its first certificate shows them.
+        // Issue a trial certificate, because the authority may have constraints that the checks above do not cover.
         cluster.issue_node_certificate(&NodeKey::generate()?, 0)?;
         Ok(cluster)
     }

@@ -1,4 +1,7 @@
 //! Where a client finds its token.
+//!
+//! All clients search the same places in the same order: see [`Credentials::find`]. Files are read again for each connection, so a token
+//! can be replaced without a restart.
 
 use crate::error::TrustError;
 use crate::paths::{self, Environment};

@@ -1,4 +1,7 @@
 //! Dialling a node.
+//!
+//! Every connection uses TLS. The server is recognized by a [`TrustAnchor`] instead of its address, so nodes can move without new
+//! certificates.
 
 use crate::node_key::NodeCertificate;
 use crate::{CLUSTER_TLS_SERVER_NAME, TrustAnchor};

@@ -1,4 +1,6 @@
 //! Errors of keys, certificates and their files.
+//!
+//! An error names the file if there is one, so that an operator knows what to repair.
 
 use std::io;
 use std::path::{Path, PathBuf};

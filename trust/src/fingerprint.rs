@@ -1,4 +1,6 @@
-//! Fingerprints of clusters, and the text form of keys and secrets.
+//! The hashes that identify clusters and nodes, and the text form of keys and secrets.
+//!
+//! A fingerprint is short enough to be part of every token, so a client needs no certificate file to recognize its cluster.
 
 use data_encoding::BASE32_NOPAD_NOCASE;
 use ring::digest::{SHA256, digest};

@@ -4,13 +4,14 @@
 //! - Each node has a [`NodeKey`]. The cluster key certifies it at every start ([`NodeCertificate`]).
 //! - Everyone else has a [`Token`], which contains the fingerprint. [`Credentials`] finds the one to use.
 //!
-//! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint()`] dials a port, and [`TrustAnchor`]
-//! decides whether the server may be trusted.
+//! [`Listener`] serves a port with TLS, and [`Peer`] identifies the node that has connected. [`endpoint()`] dials a port, and
+//! [`TrustAnchor`] decides whether the server may be trusted.
 //!
-//! **Nothing that the cluster depends on expires.** Its certificates are valid from 1970 to 4096, and [`TrustAnchor`] checks them at a fixed
-//! time. The only other certificate is the [`WebCertificate`], for browsers and monitoring.
+//! **Nothing that the cluster depends on expires.** Its certificates are valid from 1970 to 4096, and [`TrustAnchor`] checks them at a
+//! fixed time. The only other certificate is the [`WebCertificate`], for browsers and monitoring.
 //!
-//! **Addresses do not matter.** Every node's certificate has the name [`CLUSTER_TLS_SERVER_NAME`], and clients expect it whatever address they dialled.
+//! **Addresses do not matter.** Every node's certificate has the name [`CLUSTER_TLS_SERVER_NAME`], and clients expect it whatever address
+//! they dialled.
 //!
 //! This crate knows no membership and no token records: its callers decide what a node or a token may do.
 #![forbid(unsafe_code)]

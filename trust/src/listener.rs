@@ -1,8 +1,8 @@
 //! Accepts connections: with TLS for the server, without it for [`PlaintextHandler`].
 //!
-//! Until the handshake is complete, a client has proved nothing. So the time and the number of these connections are limited. At the limit a
-//! new connection replaces the oldest one of the network with the most of them. So a flood locks out only its own network, and
-//! health checks are answered however busy the server is.
+//! Until the handshake is complete, a client has proved nothing. So the time and the number of these connections are limited. At the limit
+//! a new connection replaces the oldest one of the network with the most of them. So a flood locks out only its own network, and health
+//! checks are answered however busy the server is.
 
 use crate::{PlaintextHandler, ServerTls};
 use std::cmp::Reverse;
@@ -19,9 +19,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::server::TlsStream;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Time until a new connection must have completed its handshake and been taken by the server, or have its plain answer.
+/// Time until a new connection must have completed its handshake and been taken by the server, or have its plain response.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Smallest limit of these connections. A handshake takes about a millisecond, so a few clients never reach it.
+/// Lowest limit of concurrent handshakes. A handshake takes about a millisecond, so a few clients never reach it.
 const HANDSHAKE_LIMIT_MIN: usize = 256;
 /// First byte of a TLS connection: a record of the type "handshake". HTTP begins with a letter.
 const TLS_HANDSHAKE_FIRST_BYTE: u8 = 22;
@@ -51,7 +51,7 @@ impl Listener {
         tls: ServerTls,
         plain: PlaintextHandler,
     ) -> Self {
-        // One, so that few connections complete their handshake and then wait for a busy server.
+        // The channel holds only one connection, so that few complete their handshake and then wait for a busy server.
         let (sender, ready) = mpsc::channel(1);
         let port = ConnectionHandler { tls, plain, sender };
         let handshakes = PendingHandshakes::new(clients.max(HANDSHAKE_LIMIT_MIN));

@@ -1,4 +1,7 @@
 //! A node's own key, and its certificate.
+//!
+//! The key identifies the node to the other members, and never changes. The certificate is issued again at each start, so it needs no file
+//! and no renewal.
 
 use crate::error::{Result, TrustError};
 use crate::fingerprint::{Fingerprint, KeyHash};

@@ -1,4 +1,6 @@
 //! Values that only the holder of a passphrase can read: the cluster key in a backup.
+//!
+//! Whoever gets a backup can guess passphrases offline, so the encryption key is derived slowly on purpose.
 
 use crate::error::TrustError;
 use ring::aead::{AES_256_GCM, Aad, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};

@@ -1,4 +1,6 @@
 //! The node at the other end of a connection.
+//!
+//! The handshake accepts any certificate. This module reads what the certificate proves, and the caller decides what that node may do.
 
 use crate::fingerprint::{Fingerprint, KeyHash};
 use crate::node_key::parse_node_id;

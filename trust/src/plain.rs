@@ -1,4 +1,6 @@
 //! Answers to clients that do not use TLS: health checks, the cluster's certificate, and for all others what to do.
+//!
+//! Probes often cannot verify a certificate, and a new client does not have it yet. Nothing that needs authentication is served here.
 
 use crate::ClusterKey;
 use arc_swap::ArcSwap;
@@ -37,7 +39,7 @@ pub struct PlaintextHandler {
 }
 
 impl PlaintextHandler {
-    /// Returns the answers for a cluster. `ready` gives the text of `/readyz`, as an error while the node is not ready.
+    /// Returns the responses for a cluster. `ready` gives the text of `/readyz`, as an error while the node is not ready.
     pub fn new(cluster: &ClusterKey, ready: impl Fn() -> Result<String, String> + Send + Sync + 'static) -> Self {
         Self { certificates: Arc::new(ArcSwap::from_pointee(cluster.certificates())), ready: Arc::new(ready) }
     }
@@ -79,7 +81,7 @@ impl PlaintextHandler {
     }
 }
 
-/// Whether a gRPC client sent the request. It would report any other answer as a broken connection.
+/// Whether a gRPC client sent the request. It would report any other response as a broken connection.
 fn is_grpc<B>(request: &Request<B>) -> bool {
     let kind = request.headers().get(header::CONTENT_TYPE);
     kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc"))

@@ -1,4 +1,7 @@
 //! The server side of TLS, for both ports.
+//!
+//! The name that a client asks for selects the certificate: the node's for the cluster's name, and otherwise the web certificate, if the
+//! port has one. Both can be replaced while the port is open.
 
 use crate::error::Result;
 use crate::node_key::NodeCertificate;

@@ -1,4 +1,7 @@
 //! Bearer tokens.
+//!
+//! A token contains its cluster's fingerprint, so a client can verify the server before it sends the secret. The cluster stores only a hash
+//! of the secret. Roles and expiry are not part of the token: they are in its record in the cluster.
 
 use crate::TrustError;
 use crate::fingerprint::{Fingerprint, decode_base32, encode_base32, sha256};

@@ -1,4 +1,7 @@
 //! Runs one attempt: the executor under its time limit, and the result.
+//!
+//! The steps that all kinds of actions share are here: the check of the rules, the masking of secrets, the time limit and the trace. So an
+//! executor only has to run its action. The journal and the report to the leader are left to the engine.
 
 use super::WorkerClock;
 use super::config::OwnerRules;
@@ -23,7 +26,7 @@ pub(crate) struct AttemptRunner {
     pub(crate) executors: Executors,
     pub(crate) output: Arc<OutputStore>,
     pub(crate) clock: WorkerClock,
-    /// Between asking an attempt to end and killing it.
+    /// Time between asking an attempt to end and killing it.
     pub(crate) grace: Duration,
     /// What the worker's owner allows.
     pub(crate) rules: OwnerRules,
@@ -33,7 +36,8 @@ pub(crate) struct AttemptRunner {
 }
 
 impl AttemptRunner {
-    /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills it, unless it is [outside](DetachedAttempts).
+    /// Runs an attempt to its end. Returns `None` if it was detached. Dropping the future kills the attempt, unless it is one of the
+    /// [`DetachedAttempts`].
     pub(crate) async fn run(&self, job: &Job, stopper: &StopRequester) -> Option<RunResult> {
         log_step(job, "run started");
         let started = StartTime::now(&self.clock);
@@ -69,8 +73,8 @@ impl AttemptRunner {
         result
     }
 
-    /// Removes what is left outside of an attempt, because the cluster has recorded its end. If that fails, the next start of the worker tries
-    /// again.
+    /// Removes the container and the attempt file after the cluster has recorded the attempt's end. If that fails, the next start of the
+    /// worker tries again.
     pub(crate) async fn clean_up_attempt(&self, token: AttemptToken) {
         let record = self.outside.record(token);
         if let Some(record) = record.filter(|record| matches!(record.job.action, Action::Container(_)))
@@ -90,7 +94,7 @@ impl AttemptRunner {
         if has_secrets {
             output.set_secret_mask(SecretRedactor::new(job.secrets.values()));
         }
-        // An adopted attempt has started under the rules of its time.
+        // An adopted attempt was checked when it started. Newer rules do not apply to it.
         let is_adopted = self.outside.file(job.token).is_some();
         let mut outcome = match if is_adopted { Ok(()) } else { self.check_action_allowed(job) } {
             Ok(()) => self.execute_with_time_limit(job, stopper, &mut output, started).await,
@@ -103,7 +107,7 @@ impl AttemptRunner {
         if outcome.verdict == Some(Verdict::Success) {
             self.collect_result(job, &mut outcome, &mut output).await;
         }
-        // Reasons can quote what others have answered.
+        // A reason can quote a server's response, which may contain a secret.
         if has_secrets && let Some(Verdict::Failure { reason } | Verdict::Snooze { reason, .. }) = &mut outcome.verdict
         {
             *reason = SecretRedactor::new(job.secrets.values()).redact_text(reason);
@@ -119,11 +123,11 @@ impl AttemptRunner {
             usage: outcome.usage,
             ..RunResult::new(verdict, started_at, outcome.ended_at.unwrap_or_else(|| self.clock.wall_clock_time()))
         };
-        // An executor's reason may quote others at any length.
+        // The reason may quote a server's response, which can have any length.
         Some(result.truncate_to_limits())
     }
 
-    /// Reads the result of a command or container that has succeeded, and masks the secrets in that of any action.
+    /// Collects the result of a successful attempt and masks its secrets. Commands and containers leave their result in a file.
     async fn collect_result(&self, job: &Job, outcome: &mut Outcome, output: &mut OutputWriter) {
         if matches!(job.action, Action::Command(_) | Action::Container(_)) {
             match self.outside.results.read(job.token).await {
@@ -134,7 +138,7 @@ impl AttemptRunner {
                 }
             }
         }
-        // A larger one may be incomplete, and must not shrink to the limit.
+        // Do not mask an oversized result: it was only read in part, and masking could shrink it until it passes as complete.
         if outcome.result.len() <= RESULT_BYTES_MAX {
             outcome.result = output.redact(std::mem::take(&mut outcome.result));
         }
@@ -161,7 +165,7 @@ impl AttemptRunner {
         let passed = self.clock.time_since_boot().saturating_sub(started.boot);
         let limits = enforce_time_limit(stopper, limit, passed, self.grace);
         tokio::select! {
-            // First: an attempt that is over is not asked to end.
+            // Poll the execution first, so that an attempt that has already ended is not asked to end.
             biased;
             outcome = execution => outcome,
             never = limits => never,

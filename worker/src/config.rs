@@ -1,4 +1,7 @@
 //! The settings of the stand-alone worker, from the same sources as those of a node: a file, the environment, flags.
+//!
+//! Each source gives a [`WorkerSettings`], in which everything is optional. The sources are merged and checked once, into a
+//! [`WorkerConfig`], so a mistake shows before anything starts. Settings are not reloaded while the worker runs.
 
 mod checks;
 mod common;

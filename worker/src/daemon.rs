@@ -1,4 +1,7 @@
 //! What the daemons `schednode` and `schedworker` do in the same way: logs, output, the runtime, the second signal.
+//!
+//! Sharing this code makes both programs behave alike for operators. Nothing here panics on a closed terminal or a full disk, because a
+//! daemon must outlive both.
 
 use crate::config::LogFormat;
 use crate::signals::Signals;
@@ -14,8 +17,8 @@ pub use sched_manual::short_help;
 pub const EXIT_USAGE: u8 = 2;
 /// Exit code for a failure.
 pub const EXIT_FAILED: u8 = 1;
-/// Steps of tasks between two looks at sockets and timers, on a busy thread. With the default of 61, a single message beside a flood waits
-/// for milliseconds until it is noticed. A look takes about a microsecond.
+/// Number of tasks that a busy thread polls before it checks sockets and timers. With tokio's default of 61, a message can go unnoticed for
+/// milliseconds under load. A check takes about a microsecond.
 const EVENT_INTERVAL: u32 = 16;
 
 /// Prints a line to stdout and ignores write errors.
@@ -56,7 +59,7 @@ pub fn main(
     let result = if let Some(written) = sched_manual::write_if_requested(command) {
         written.map_or_else(|e| Err((EXIT_FAILED, e.to_string())), |()| Ok(ExitCode::SUCCESS))
     } else if rustls::crypto::ring::default_provider().install_default().is_err() {
-        // Process-wide, and needed before anything opens a connection.
+        // The TLS provider is global, and must be installed before any connection is opened.
         Err((EXIT_FAILED, "a TLS provider is installed already".to_owned()))
     } else {
         run()
@@ -67,8 +70,8 @@ pub fn main(
     })
 }
 
-/// Parses the command line, and ends the process if it is wrong. An empty variable counts as unset, because that is how compose files pass on a
-/// missing one.
+/// Parses the command line, and ends the process if it is wrong. An empty variable counts as unset, because that is how compose files pass
+/// on a missing one.
 pub fn parse_arguments<T: Parser>() -> T {
     T::from_arg_matches(&parse_matches(T::command())).unwrap_or_else(|error| error.exit())
 }

@@ -2,8 +2,8 @@
 //! this folder adopts them.
 //!
 //! Each has an [`AttemptFile`] in the folder `outside`, from before anything is started until the cluster has recorded the end. Its record
-//! says which attempt it is, and contains no secrets. The names of the files mean nothing, so that the file of a short command can serve the
-//! next one without a change of the folder.
+//! says which attempt it is, and contains no secrets. The names of the files mean nothing, so that the file of a short command can serve
+//! the next one without a change of the folder.
 
 use crate::WorkerClock;
 use crate::results::ResultFolders;
@@ -22,17 +22,17 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::spawn_blocking;
 
-/// In the worker's folder.
+/// Name of the folder of attempt files, inside the worker's folder.
 const FOLDER: &str = "outside";
-/// Changes with each start of the machine. Nothing that ran before survives that.
+/// File with an id that changes at each boot. A different id shows that all earlier processes are gone.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
-/// Files that wait for another command. Each is open, and short commands keep fewer than this busy.
+/// Maximum number of attempt files that are kept open for reuse. Short commands need fewer than this at a time.
 const REUSABLE_FILES_MAX: usize = 128;
 
 /// When an attempt started.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct StartTime {
-    /// By the worker's clock, for people.
+    /// Wall clock time, which is shown to users.
     pub(crate) wall: Timestamp,
     /// Since boot, for the time limit.
     pub(crate) boot: Duration,
@@ -85,7 +85,7 @@ pub(crate) struct DetachedAttempts {
     dir: PathBuf,
     boot: String,
     files: Mutex<Files>,
-    /// Their results and inputs, which live as long as their files.
+    /// The folders with the results and inputs of attempts. Each is kept as long as its attempt file.
     pub(crate) results: ResultFolders,
 }
 
@@ -136,7 +136,8 @@ impl DetachedAttempts {
         self.files.lock().used.get(&token)?.record.clone()
     }
 
-    /// Returns the record of an attempt that can be adopted. After a restart of the machine, only the file of a command can still have a result.
+    /// Returns the record of an attempt that can be adopted. After a restart of the machine, only the file of a command can still have a
+    /// result.
     pub(crate) fn adoptable_record(&self, token: AttemptToken) -> Option<AttemptRecord> {
         let is_live = |record: &AttemptRecord| !record.is_over || matches!(record.job.action, Action::Command(_));
         self.record(token).filter(is_live)
@@ -146,7 +147,7 @@ impl DetachedAttempts {
     pub(crate) fn encode(&self, job: &Job, cluster: &str, started: StartTime) -> Vec<u8> {
         let run = pb::Run {
             secrets: Default::default(),
-            // They are in files of their own.
+            // The inputs are stored in separate files.
             inputs: Default::default(),
             ..job_to_wire(job)
         };
@@ -161,14 +162,14 @@ impl DetachedAttempts {
         let (path, file) = create(&self.dir)?;
         let entry = Entry::new(path, file.into(), decode(&bytes, &self.boot));
         let file = entry.file.clone();
-        // Also after an error, so that the file is deleted with the attempt.
+        // Register the file before writing it, so that it is deleted with the attempt even if the write fails.
         self.files.lock().used.insert(job.token, entry);
         file.initialize_with_record(&bytes)?;
         file.sync()?;
         File::open(&self.dir)?.sync_all()
     }
 
-    /// Opens the file of a container again, locked, for a new supervisor. Returns `None` if it has one.
+    /// Opens and locks the attempt file of a container for a new supervisor. Returns `None` if a supervisor holds the lock already.
     pub(crate) fn reopen_locked_file(&self, token: AttemptToken) -> io::Result<Option<File>> {
         let path = self.files.lock().used.get(&token).map(|entry| entry.path.clone());
         let file = open(&path.ok_or(ErrorKind::NotFound)?)?;
@@ -196,15 +197,15 @@ impl DetachedAttempts {
         Ok(file)
     }
 
-    /// Lets the file of a command serve another one, after this one's end is recorded. Its supervisor must be done with it, and it must not
-    /// contain output.
+    /// Marks the attempt file of a command for reuse once its end is recorded. The supervisor must have finished with the file, and the
+    /// file must contain no output.
     pub(crate) fn allow_reuse(&self, token: AttemptToken) {
         if let Some(entry) = self.files.lock().used.get_mut(&token) {
             entry.is_reusable = true;
         }
     }
 
-    /// Takes back the file of an attempt whose end is recorded, if that needs no disk. Returns whether the attempt has no file any more.
+    /// Keeps the file of a recorded attempt for reuse, if possible. Returns `false` if the caller still has to delete the file.
     pub(crate) fn try_recycle(&self, token: AttemptToken) -> bool {
         let files = &mut *self.files.lock();
         let Some(entry) = files.used.get_mut(&token) else {

@@ -1,4 +1,7 @@
 //! The host of a machine's worker: the journal on disk, and attempts that executors run.
+//!
+//! The engine makes all decisions of the protocol, but does no I/O. The host carries out its commands, and reports the results as events.
+//! The connection to the leader is left to the driver in `sched-client`.
 
 use crate::WorkerStatus;
 use crate::attempt::{AttemptRunner, log_step};
@@ -23,11 +26,11 @@ use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 
-/// Time for which the end of a command waits for others while the machine starts commands as fast as it can. They then share a sync, a report
-/// and a log entry. The attempt file keeps the result if the worker dies meanwhile.
+/// How long the result of a command may wait for other results while the machine is busy starting commands. They then share a sync, a
+/// report and a log entry. The attempt file keeps the result if the worker dies meanwhile.
 const RESULT_BATCH_DELAY: Duration = Duration::from_millis(20);
 
-/// See the module.
+/// Carries out the engine's commands on this machine.
 pub(crate) struct LocalAttemptHost {
     journal: Journal,
     runner: Arc<AttemptRunner>,
@@ -39,12 +42,12 @@ pub(crate) struct LocalAttemptHost {
     nodes: watch::Receiver<Vec<String>>,
     leave: mpsc::Receiver<Duration>,
     status: watch::Sender<WorkerStatus>,
-    /// Each ends with its result, or without one if it is detached.
+    /// The running attempts. Each task returns its result, or `None` if the attempt was detached.
     runs: JoinSet<(AttemptToken, Option<RunResult>)>,
     stoppers: BTreeMap<AttemptToken, StopRequester>,
     started: u64,
     waits: watch::Receiver<PodWaitReasons>,
-    /// Whether the leader has not heard the newest of `waits`.
+    /// Whether `waits` has to be reported to the leader again.
     is_progress_due: bool,
 }
 
@@ -58,7 +61,7 @@ impl LocalAttemptHost {
         leave: mpsc::Receiver<Duration>,
         status: watch::Sender<WorkerStatus>,
     ) -> Self {
-        // So that the first value is an event too.
+        // Report the initial addresses to the engine as an event, too.
         nodes.mark_changed();
         Self {
             journal,
@@ -95,7 +98,7 @@ impl LocalAttemptHost {
         });
     }
 
-    /// Follows attempts that have gone on while the worker was restarted.
+    /// Adopts the attempts that kept running while the worker was restarted.
     pub(crate) fn adopt_attempts(&mut self, attempts: Vec<AttemptRecord>) {
         for AttemptRecord { job, started, .. } in attempts {
             log_step(&job, "run adopted");
@@ -105,7 +108,7 @@ impl LocalAttemptHost {
         }
     }
 
-    /// Removes what is left outside of an attempt whose end is recorded.
+    /// Removes the files and the container of an attempt whose end is recorded.
     pub(crate) fn clean_up_attempt(&self, token: AttemptToken) {
         self.runner.outside.results.delete(token);
         if !self.runner.outside.try_recycle(token) {
@@ -122,7 +125,7 @@ impl LocalAttemptHost {
 }
 
 impl Drop for LocalAttemptHost {
-    /// Also if the worker is aborted, so that no caller waits for its end.
+    /// Publishes the worker's end. This also runs if the worker is aborted, so that no caller waits for ever.
     fn drop(&mut self) {
         self.status.send_modify(|status| {
             status.gone = true;

@@ -98,9 +98,8 @@ pub struct WorkerOptions {
     pub output: OutputLimits,
     /// Time between asking an attempt to end and killing it.
     pub grace: Duration,
-    /// The program that, given [`sched_supervisor::SUPERVISOR_ARG`], supervises a process: [`supervisor_client::supervisor_program_path`]. Without one, no command
-    /// can be adopted, processes that leave the group of their run outlive the run, and namespaces have no
-    /// users of their own.
+    /// The supervisor program: see [`supervisor_client::supervisor_program_path`]. Without one, no command can be adopted, processes that
+    /// leave their run's group outlive the run, and namespaces have no users of their own.
     pub supervisor: Option<PathBuf>,
     /// How supervisors hold the processes of a run.
     pub containment: ProcessContainment,
@@ -164,7 +163,8 @@ pub struct WorkerStatus {
 pub struct Worker;
 
 impl Worker {
-    /// Starts a worker with credentials for the nodes. Must be called within a runtime. It dials as soon as a node is known, and never gives up.
+    /// Starts a worker with credentials for the nodes. Must be called within a runtime. It dials as soon as a node is known, and never
+    /// gives up.
     ///
     /// # Errors
     /// The folder, the journal or the number of slots cannot be used.
@@ -184,7 +184,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     let dir = std::path::absolute(&options.dir).unwrap_or(options.dir);
     let dir_error = |source| WorkerError::Dir { dir: dir.clone(), source };
     let folders = WorkFolders::create(&dir).map_err(dir_error)?;
-    // Before its other files, because it finds out whether another process uses the folder.
+    // Open the journal before the other files, because its lock detects another process in this folder.
     let (journal, mut recovered) = Journal::open(&dir, journal, options.clock.wall_clock_time())?;
     let outside = Arc::new(DetachedAttempts::open(&dir).map_err(dir_error)?);
     let (adopted, forgotten) = find_detached_attempts(&outside, &mut recovered);
@@ -274,7 +274,7 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     );
     let of_handle = supervision.clone();
     let task = tokio::spawn(async move {
-        // First, so that the worker's reports about its former runs are true.
+        // Kill leftover processes first, so that they are really gone when the worker reports their attempts as ended.
         if let Some(supervision) = supervision {
             supervision.clear_cgroups(adopted.iter().map(|record| record.job.token)).await;
         }
@@ -286,8 +286,8 @@ fn start(options: WorkerOptions, dial: Arc<dyn Dialer>, journal: JournalOptions)
     Ok(WorkerHandle { leave, status: watched, task, supervision: of_handle, _orphans: orphans::start_reaper() })
 }
 
-/// Finds the attempts that went on while the worker was restarted, and tells the engine of them. Also returns those that are over, of which
-/// something may be left.
+/// Returns the attempts to adopt after a restart, and adds them to `recovered`. Also returns the tokens of finished attempts whose files
+/// still have to be removed.
 fn find_detached_attempts(
     outside: &DetachedAttempts,
     recovered: &mut RecoveredState,
@@ -308,7 +308,7 @@ fn find_detached_attempts(
                     adopted.push(record);
                 }
             }
-            // Its end is reported, and recorded later.
+            // The attempt has ended. Its files are removed when the leader has recorded that.
             Some(_) => {}
             None => forgotten.push(token),
         }
@@ -348,10 +348,10 @@ impl WorkerHandle {
         let _ = self.status.clone().wait_for(|status| status.gone).await;
     }
 
-    /// Lets the worker leave because its daemon stops. Commands and containers continue, and the next worker on this folder adopts them. Other
-    /// runs are [drained](Self::drain), and so are all if none can survive the daemon.
+    /// Lets the worker leave because its daemon stops. Commands and containers continue, and the next worker on this folder adopts them.
+    /// Other runs are [drained](Self::drain), and so are all if none can survive the daemon.
     pub async fn stop(&self, timeout: Duration) {
-        // No new runs, and no end of current ones, until it is known which can stay.
+        // Stop taking runs, but let current ones continue until it is known whether they can survive the daemon.
         self.begin_drain(Duration::MAX);
         match (survival::reason_runs_cannot_survive().await, &self.supervision) {
             (Some(reason), _) => tracing::info!(reason, patience = ?timeout, "runs cannot survive; waiting for them"),
@@ -361,7 +361,7 @@ impl WorkerHandle {
         self.drain(timeout).await;
     }
 
-    /// Ends the worker and its runs: [`drain`](Self::drain) without timeout.
+    /// Ends the worker and its runs: [`drain`](Self::drain) with a timeout of zero.
     pub async fn shutdown(&self) {
         self.drain(Duration::ZERO).await;
     }

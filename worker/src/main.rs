@@ -1,4 +1,6 @@
 //! `schedworker`: parses the command line, then starts and stops a stand-alone worker.
+//!
+//! The worker itself is in the library, which nodes use too. This file only adds the subcommands, the start message and the signals.
 #![forbid(unsafe_code)]
 // These macros panic if writing fails, and a daemon must outlive its terminal and a full disk.
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -128,7 +130,7 @@ fn run_worker(config: WorkerConfig) -> Result<ExitCode, String> {
         out!("  data     {}", config.data_dir.display());
         out!("  join     {}", config.join.join(","));
         out!("  slots    {}", config.slots);
-        // Not later: a machine must be able to boot while the cluster is away.
+        // Announce readiness before connecting, so that the machine can boot while the cluster is unreachable.
         daemon::announce_ready();
         let worker = tokio::select! {
             worker = worker.start() => worker.map_err(|e| e.to_string())?,

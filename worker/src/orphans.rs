@@ -1,8 +1,8 @@
-//! Collects ended processes without a waiting parent, where this process is init: in a container without one.
+//! Reaps orphaned processes if this process is init, as in a container that has no other init.
 //!
-//! What a run leaves behind loses its parent, becomes a child of init, and once it has ended stays in the process table until init
-//! asks for its status. A process that is ours is asked by its own attempt within seconds; what is still there at two looks in a
-//! row, far enough apart, is an orphan.
+//! A process that a run leaves behind becomes a child of init, and stays a zombie until init reaps it. Reaping every child would steal the
+//! exit status from attempts. They reap their own processes within seconds, so only a zombie that two consecutive scans find counts as an
+//! orphan.
 
 use rustix::process::{Pid, WaitOptions, getpid, waitpid};
 use sched_supervisor::{ProcessStat, processes};
@@ -14,7 +14,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio::task::{JoinSet, spawn_blocking};
 use tokio::time::sleep;
 
-/// Between two looks: several times as long as an attempt leaves its own ended process unasked.
+/// Time between two scans. An attempt reaps its own process much sooner.
 const SCAN_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Reaps orphans until the result is dropped. Does nothing unless this process is init. Must be called within a runtime.
@@ -30,7 +30,7 @@ pub(crate) fn start_reaper() -> JoinSet<()> {
 }
 
 async fn reap_orphans(mut child_ended: Signal) {
-    // Ends of children come in bursts; one look serves all that came before it.
+    // Children often end in bursts, and one scan covers all of them.
     while child_ended.recv().await.is_some() {
         let mut seen = BTreeSet::new();
         loop {
@@ -46,7 +46,7 @@ async fn reap_orphans(mut child_ended: Signal) {
                 Err(_) => return,
             };
             for orphan in now.intersection(&seen).copied().filter_map(Pid::from_raw) {
-                // Gone already is as good.
+                // An error means that the process was already reaped.
                 let _ = waitpid(Some(orphan), WaitOptions::NOHANG);
             }
             if now.is_empty() {

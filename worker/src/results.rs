@@ -1,7 +1,7 @@
 //! The files through which a command or container gives its result and gets its inputs.
 //!
-//! Each attempt has a folder `results/TOKEN` until the cluster has recorded its end, so a worker that adopts it finds its result. The folder
-//! belongs to the worker. A command of another user owns only the files in it, and can neither replace them nor add any.
+//! Each attempt has a folder `results/TOKEN` until the cluster has recorded its end, so a worker that adopts it finds its result. The
+//! folder belongs to the worker. A command of another user owns only the files in it, and can neither replace them nor add any.
 
 use crate::offload::NamespaceThreads;
 use crate::wire::Job;
@@ -18,22 +18,22 @@ use std::os::unix::fs::{PermissionsExt, chown, fchown};
 use std::path::{Path, PathBuf};
 use tokio::task::spawn_blocking;
 
-/// In the worker's folder.
+/// Name of the folder of all results, inside the worker's folder.
 const FOLDER: &str = "results";
-/// In the folder of an attempt.
+/// Name of the result file in an attempt's folder.
 pub(crate) const RESULT_FILE: &str = "result";
-/// In the folder of an attempt that has inputs.
+/// Name of the folder of inputs in an attempt's folder.
 pub(crate) const INPUTS_FOLDER: &str = "inputs";
 /// Longest file name on Linux.
 const FILE_NAME_BYTES_MAX: usize = 255;
 
-/// A process that a command has left behind can hold the lock of its result file, for which a deletion waits.
+/// Threads that delete folders. A deletion can block while a leftover process of the command holds the result file's lock.
 static DELETE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
 
 /// The user of an attempt's files.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum FileUser {
-    /// The worker's own.
+    /// The user that the worker runs as.
     Worker,
     /// The one with this user and group id.
     Other(u32, u32),
@@ -58,7 +58,7 @@ impl ResultFolders {
         let kept: BTreeSet<PathBuf> = used.iter().map(|token| dir.join(format_token(*token))).collect();
         let found = fs::read_dir(&dir)?.map(|found| Ok(found?.path()));
         for path in found.collect::<io::Result<BTreeSet<PathBuf>>>()?.difference(&kept) {
-            // Its attempt may come again, and needs the name.
+            // Rename the folder first: the same attempt may be sent again and need the name while the deletion still runs.
             let aside = dir.join(format!("old-{:016x}", rand::random::<u64>()));
             if fs::rename(path, &aside).is_ok() {
                 delete_in_background(aside);
@@ -155,7 +155,7 @@ fn delete_folder(path: &Path) {
     }
 }
 
-/// Returns an attempt's token as a part of names.
+/// Formats an attempt token for the names of files, cgroups and containers.
 pub(crate) fn format_token(token: AttemptToken) -> String {
     format!("{}-{}", token.index, token.position)
 }

@@ -14,10 +14,10 @@ use std::path::{Path, PathBuf};
 
 /// Folder of settings, keys and tokens.
 pub const SETTINGS_DIR: &str = "/etc/sched";
-/// More than a token or a key with its certificates has.
+/// Maximum size of standard input: enough for a token, or a key with its certificates.
 const INPUT_BYTES_MAX: u64 = 256 * 1024;
 
-/// A service, with its settings as they will be.
+/// A systemd service and its settings file. Changes stay in memory until they are saved.
 #[derive(Debug)]
 pub struct Service {
     name: &'static str,
@@ -114,7 +114,7 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
     }
     settings.data_dir = service.get("SCHED_DATA_DIR").map(PathBuf::from);
     settings.join = service.get("SCHED_JOIN").map(|join| join.split(',').map(str::to_owned).collect());
-    // Without a setting, the unit gives the label of the host.
+    // If no labels are set, the systemd unit supplies the label `host`.
     let labels = service.get("SCHED_LABELS").unwrap_or("host=HOST");
     settings.labels.get_or_insert_with(|| labels.split(',').map(str::to_owned).collect());
     let config = WorkerConfig::resolve(settings).map_err(|e| e.to_string())?;
@@ -122,7 +122,7 @@ pub async fn set_up_worker(mut settings: WorkerSettings, given: &ArgMatches, rea
         let token = read_input()?.parse::<Token>().map_err(|e| e.to_string())?;
         let client = Client::builder().endpoints(&config.join).credentials(token.clone()).build();
         match client.map_err(|e| e.to_string())?.status().await {
-            // The token of a worker is valid, but may not ask.
+            // "Denied" counts as success: a worker's token is valid, but has no right to read the status.
             Err(e) if e.refusal() != Some(v1::FailureKind::Denied) => return Err(e.to_string()),
             _ => {}
         }

@@ -16,8 +16,8 @@ pub struct Signals {
     hang_up: Signal,
     /// `USR1` and `USR2`, which tell other daemons to reopen their logs.
     others: [Signal; 2],
-    /// Whether `HUP` stops this process: it was started from a terminal, which is gone then. Otherwise `HUP` comes from log rotation or a
-    /// reload. A terminal that closes sends several, so that only the first signal to stop can be one.
+    /// Whether `HUP` stops this process. It does if the process was started from a terminal; otherwise it comes from log rotation or a
+    /// reload. A closing terminal sends several, so `HUP` never counts as the second stop signal.
     hang_up_stops: bool,
 }
 

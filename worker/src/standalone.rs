@@ -1,4 +1,7 @@
 //! The stand-alone worker, `schedworker`. It stores nothing of the cluster, opens no port, and finds the leader through any node.
+//!
+//! It wraps the same worker that a node has, and adds what a node would provide: a locked data folder, a name and credentials. The folder
+//! remembers its cluster, so that its journal is never used with another one.
 
 use crate::config::WorkerConfig;
 use crate::output::OutputLimits;
@@ -24,7 +27,7 @@ const NAME_FILE: &str = "NAME";
 const CLUSTER_FILE: &str = "CLUSTER";
 /// A file that only the folder of a node has.
 const NODE_FILE: &str = "IDENTITY";
-/// Largest of these files.
+/// Maximum size of the files `NAME` and `CLUSTER`.
 const FILE_BYTES_MAX: u64 = 1024;
 /// The mode bit that lets every user read a file.
 const READABLE_BY_ALL: u32 = 0o004;
@@ -37,7 +40,7 @@ pub enum StandaloneError {
     /// The folder could not be used.
     #[error("{path}: {source}; check its owner and the disk", path = path.display())]
     Folder {
-        /// What of it.
+        /// The file or folder concerned.
         path: PathBuf,
         /// What the system said.
         source: io::Error,
@@ -56,9 +59,9 @@ pub enum StandaloneError {
     OtherCluster {
         /// The folder.
         dir: PathBuf,
-        /// As the folder says.
+        /// Cluster id that is stored in the folder.
         known: String,
-        /// As the nodes say.
+        /// Cluster id that the nodes report.
         found: String,
     },
     /// An address is not acceptable, or there are no credentials.
@@ -77,7 +80,7 @@ pub enum StandaloneError {
 struct Folder {
     dir: PathBuf,
     name: String,
-    /// Until the worker ends.
+    /// Keeps other workers out of the folder.
     _lock: File,
 }
 
@@ -161,7 +164,7 @@ fn write(dir: &Path, file: &str, text: &str) -> io::Result<()> {
     File::open(dir)?.sync_all()
 }
 
-/// The host's own name, as far as it makes a name.
+/// Returns the host name, reduced to the characters and length that a worker's name allows.
 pub(crate) fn hostname() -> String {
     let name = sched_client::machine::host_name().unwrap_or_default();
     let plain = name.chars().filter(|c| c.is_ascii_alphanumeric() || ".-_".contains(*c));
@@ -170,7 +173,7 @@ pub(crate) fn hostname() -> String {
     if short.is_empty() { "worker".to_owned() } else { short }
 }
 
-/// Returns the credentials: the token in the file, the cluster key, or what the environment says. Reads the token, so that a mistake shows at the start.
+/// Returns the credentials: the token file, the cluster key, or those of the environment. Reads the token, so that a mistake shows at once.
 fn credentials(token_file: Option<&Path>, key_file: Option<&Path>) -> Result<Credentials, ClientError> {
     let environment = |name: &str| match token_file {
         Some(file) if name == "SCHED_TOKEN_FILE" => Some(file.as_os_str().to_owned()),
@@ -261,7 +264,7 @@ impl StandaloneWorker {
             tasks: TaskOptions {
                 rules: config.owner.clone(),
                 data_dir: folder.dir.clone(),
-                // A shared cluster, too, can be reached by loopback.
+                // Loopback addresses alone are not enough, because a shared cluster can have a node on this machine.
                 is_local: config.joins_by_loopback() && credentials.is_own_cluster_key(&|name| std::env::var_os(name)),
             },
             tracer: tracer.clone(),
@@ -273,8 +276,8 @@ impl StandaloneWorker {
         Ok(RunningWorker { config, worker, tracer, _folder: folder })
     }
 
-    /// Asks which cluster this is, until a node answers. The own token of a worker may not ask, and a worker that may have runs to adopt
-    /// asks only once. Then the leader compares the cluster of the folder with its own.
+    /// Asks the nodes for the cluster's id until one replies. Returns `None` if the token has no right to ask. A folder that knows its
+    /// cluster gets only one try, because it may have runs to adopt. In both cases the leader checks the id later.
     async fn fetch_cluster_id(&self) -> Option<String> {
         let mut silent = false;
         loop {

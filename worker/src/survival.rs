@@ -1,4 +1,7 @@
 //! Whether commands and containers can survive the end of this daemon.
+//!
+//! Usually they can, and the next worker adopts them. They cannot if the daemon's container ends with it, or if the machine shuts down.
+//! Then the worker drains them instead of detaching them.
 
 use rustix::process::{Pid, getpid, getppid};
 use std::process::Stdio;
@@ -8,7 +11,7 @@ use tokio::time::timeout;
 
 /// Programs that start a container's main process, and end with it.
 const CONTAINER_INITS: [&str; 5] = ["tini", "docker-init", "dumb-init", "podman-init", "catatonit"];
-/// Time for systemd to say whether the machine shuts down. Without an answer, the runs continue.
+/// Time for systemd to say whether the machine shuts down. Without a reply, the runs continue.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Returns why the processes of runs end soon after this one, if they do.
@@ -26,7 +29,7 @@ fn is_main_process(this: Pid, parent: Option<Pid>, init: &str) -> bool {
     this.is_init() || parent.is_none_or(|parent| parent.is_init() && CONTAINER_INITS.contains(&init))
 }
 
-/// At a shutdown, systemd signals processes that have outlived their service last, when network and mounts are gone.
+/// Whether the machine is shutting down. Detached processes would then be signalled last, when network and mounts are already gone.
 async fn is_shutting_down() -> bool {
     if !sd_notify::booted().unwrap_or(false) {
         return false;

@@ -79,8 +79,8 @@ pub struct Span {
 }
 
 impl Tracer {
-    /// Starts sending to the collector at `endpoint`, the address without a path for traces. Nothing is sent if it is empty, or if it cannot be
-    /// used, which is logged. Must be called within a runtime.
+    /// Starts sending to the collector at `endpoint`, the address without a path for traces. Nothing is sent if it is empty, or if it
+    /// cannot be used, which is logged. Must be called within a runtime.
     ///
     /// The variable `OTEL_EXPORTER_OTLP_HEADERS` can contain headers for the collector, such as a token.
     pub fn start(endpoint: &str, service: &'static str, name: &str) -> Self {

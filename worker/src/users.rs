@@ -5,8 +5,8 @@
 //! | runs as root | runs as the user of its namespace, in the namespace's work folder | runs as that user, in a session as under cron |
 //! | runs as another user | runs as the worker's user, in the namespace's work folder | runs only if that is the worker's user |
 //!
-//! User ids are the only boundary. The kernel keeps a process from reading, signalling, tracing and limiting those of other users, so a command
-//! of a root worker cannot touch the worker, its supervisor, a node, or the commands of another namespace.
+//! User ids are the only boundary. The kernel keeps a process from reading, signalling, tracing and limiting those of other users, so a
+//! command of a root worker cannot touch the worker, its supervisor, a node, or the commands of another namespace.
 
 mod accounts;
 mod folders;
@@ -90,8 +90,8 @@ impl CommandUsers {
         }
     }
 
-    /// Whether [`process_context`](Self::process_context) needs only a few cached inodes for a command that names neither user nor folder. That
-    /// takes less time than a change of threads.
+    /// Whether [`process_context`](Self::process_context) needs only a few cached inodes for a command that names neither user nor folder.
+    /// That takes less time than a change of threads.
     pub(crate) fn is_context_cached(&self, namespace: &str) -> bool {
         (!self.separates_namespaces || self.of_namespaces.has(namespace)) && self.folders.path(namespace).is_dir()
     }
@@ -189,8 +189,8 @@ impl CommandUsers {
     }
 }
 
-/// Refuses root, the node's user, the users of namespaces and numbers without an account, unless the owner's list has their name. `any` does not include them. The check
-/// uses the account, because a task can also name a number or a second name of root.
+/// Rejects root, the node's user, the users of namespaces and ids without an account, unless the owner's list names them: `any` is not
+/// enough. The check uses the account, because a task can also give root's id or an alias.
 fn check_privileged_user(given: &str, user: &User, allowed: &AllowList) -> Result<(), String> {
     let is_root = user.credentials.uid == 0;
     if is_root && given != ROOT_ACCOUNT {
@@ -210,8 +210,8 @@ fn pam_service() -> Option<&'static str> {
     PAM_SERVICES.into_iter().find(exists)
 }
 
-/// Inspects files with the rights of a command's user, so that the reason of a run shows nothing that the command could not see. `None` stands
-/// for the worker's own user. Returns `None` if these rights cannot be taken.
+/// Inspects files with the rights of a command's user, so that the reason of a run shows nothing that the command could not see. `None`
+/// stands for the worker's own user. Returns `None` if these rights cannot be taken.
 ///
 /// Linux keeps credentials for each thread, and this thread ends afterwards. Its real id stays root's, so that the user cannot signal it.
 pub(crate) fn inspect_as<T: Send>(user: Option<&Credentials>, inspect: impl FnOnce() -> T + Send) -> Option<T> {

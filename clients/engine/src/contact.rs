@@ -1,24 +1,24 @@
-//! What a worker may still do, by how long ago it was last known to be in contact.
+//! Tracks the worker's contact with the leader. The longer the silence, the less the worker may do.
 //!
-//! Contact is measured from the *send time* of the last acknowledged heartbeat, by a clock that counts while the machine is suspended:
-//! the leader began its own lease after that moment, so what the worker gives up in time, it has given up before the lease is over.
+//! Silence counts from the *send time* of the last acknowledged heartbeat, on a clock that includes suspension. The leader started its own
+//! lease after that moment, so the worker always gives up before the leader reassigns its runs.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Heartbeats without an answer that are remembered. More only means that the oldest can no longer prolong anything.
+/// Maximum number of unacknowledged heartbeats that are remembered. A late acknowledgement of an older one does not extend the lease.
 const UNACKED_HEARTBEATS_MAX: usize = 64;
 
 /// What a worker may still do. The times are those of a lease of 10 s.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum LeaderContactPhase {
-    /// Everything.
+    /// Contact is recent, so attempts may start.
     Good,
     /// After 4 s: no new starts.
     NoStarts,
     /// After 6 s: the stream is given up, even if there is no other node to ask.
     Late,
-    /// After 8 s: the same again.
+    /// After 8 s: if a stream is open, it is given up again.
     VeryLate,
     /// After 10 s, or without a session: attempts that have not started are refused.
     GivenUp,
@@ -51,7 +51,7 @@ impl Default for LeaderContact {
 }
 
 impl LeaderContact {
-    /// Returns no contact.
+    /// Returns the state before the first session.
     pub fn new() -> Self {
         Self { lease: Duration::ZERO, last: None, has_session: false, outstanding: VecDeque::new(), next_seq: 1 }
     }

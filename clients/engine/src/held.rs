@@ -34,7 +34,7 @@ const NO_CONTACT_REASON: &str = "contact was lost before the start";
 struct Entry {
     id: RunId,
     state: State,
-    /// When the leader was last told what it must answer.
+    /// When the attempt's report or grant request was last sent.
     told: Option<Duration>,
 }
 
@@ -61,14 +61,14 @@ enum StartPrecondition {
     Asking,
 }
 
-/// What the leader is told until it has recorded it.
+/// The report of an attempt, which is repeated until the leader has recorded it.
 #[derive(Clone, Debug)]
 enum Report {
     Ended(Arc<RunResult>),
     Refused(String),
 }
 
-/// See the [module](self).
+/// The attempts that this worker holds, and its slots.
 #[derive(Debug, Default)]
 pub(crate) struct HeldAttempts {
     entries: BTreeMap<AttemptToken, Entry>,
@@ -88,15 +88,15 @@ pub(crate) struct HeldAttempts {
     journal_failed: bool,
     /// The attempts belong to another worker. Their end is not reported.
     disowned: bool,
-    /// Attempts about which the leader is to be told something. What it is, shows when it is sent.
+    /// Attempts that may need a message to the leader. The message is chosen from their state when it is sent.
     pub(crate) untold: BTreeSet<AttemptToken>,
-    /// What the engine wants done.
+    /// Commands that the host has not taken yet.
     pub(crate) orders: Vec<EngineCommand>,
 }
 
 impl HeldAttempts {
     /// Returns the table of a worker that starts. It reports what had ended or was refused. Attempts that had started are lost, because
-    /// nothing remains that could tell how they ended, unless the worker follows them again.
+    /// nothing remains that could tell how they ended, unless the worker adopts them.
     pub(crate) fn recover(slots: u32, prefetch: u32, recovered: RecoveredState) -> Self {
         let mut held = Self {
             slots: slots as usize,
@@ -181,7 +181,7 @@ impl HeldAttempts {
     /// Takes a `Run`. A token is started once in the worker's life, however often it comes.
     pub(crate) fn on_run(&mut self, id: RunId, token: AttemptToken, run: Box<pb::Run>) {
         if self.entries.contains_key(&token) {
-            // The answer may have been lost.
+            // The reply may have been lost.
             self.untold.insert(token);
             return;
         }
@@ -287,7 +287,8 @@ impl HeldAttempts {
         let Some(State::Coming { run, .. }) = self.state(token) else {
             return;
         };
-        // The worker lets go of what another one will follow. Otherwise it would take the end of its attempt for a cancel.
+        // An attempt that another worker can reattach to gets a lease even with at-most-once delivery. This worker must let go of it in
+        // time, or it would mistake the takeover for a cancellation.
         let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_be_followed).then(|| lease_from_wire(run));
         let running = self.begin_running(lease);
         if let Some(entry) = self.entries.get_mut(&token)
@@ -368,7 +369,7 @@ impl HeldAttempts {
                     self.orders.push(EngineCommand::Write(Record::Recorded { token }));
                 }
             }
-            // Recorded while it is not over here: it no longer belongs to this worker.
+            // The leader has recorded an end although the attempt is still active here, so it no longer belongs to this worker.
             Some(_) => self.stop_or_refuse(token),
             None => {}
         }
@@ -465,7 +466,7 @@ impl HeldAttempts {
         self.detached = 0;
     }
 
-    /// A new journal has begun after [`disown`](Self::abandon_all_attempts).
+    /// A new journal has begun after [`abandon_all_attempts`](Self::abandon_all_attempts).
     pub(crate) fn on_journal_renewed(&mut self) {
         self.disowned = false;
     }

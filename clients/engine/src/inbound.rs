@@ -1,4 +1,6 @@
-//! The leader's messages.
+//! Handles the messages from the leader, and sends the Hello that opens a stream.
+//!
+//! Messages can be repeated or invalid. Invalid attempts are logged and ignored, and timings are clamped to a safe range.
 
 use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderContactPhase, LeaderStreamState};
 use sched_core::{AttemptToken, RunId, SessionId};
@@ -10,7 +12,7 @@ use std::time::Duration;
 const LEASE_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(600));
 /// Shortest interval between heartbeats. The longest is a fifth of the lease.
 const HEARTBEAT_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// Pause after a refusal that says that trying again is useless, and the longest pause of others.
+/// Longest pause after the leader has rejected the worker. It also applies if the leader names no delay.
 const REFUSAL_BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Engine {

@@ -1,8 +1,8 @@
 //! The worker's side of the protocol as a state machine: no clock, no network, no disk, no processes.
 //!
 //! [`Engine::handle`] takes one [`Event`] and the time. [`Engine::take_commands`] returns what is to be done about it, in order, and
-//! [`Engine::next_message`] what is to be told to the leader. `docs/contributing/protocol.md` says what a worker promises; `testscripts/` shows how the
-//! engine keeps it.
+//! [`Engine::next_message`] what is to be told to the leader. `docs/contributing/protocol.md` says what a worker promises; `testscripts/`
+//! shows how the engine keeps it.
 //!
 //! ```text
 //!   messages, time, journal, ends of attempts  ->  Engine  ->  messages, records to write, starts, stops
@@ -69,7 +69,7 @@ pub struct JournalInfo {
     pub id: u128,
     /// Where it ends on disk; nothing for a journal in memory.
     pub position: Option<JournalPosition>,
-    /// The numbers of its openings on disk: the last one that was answered, and those after it.
+    /// The random numbers of session openings on disk: the last one that a leader has accepted, and all later ones.
     pub openings: Vec<u64>,
 }
 
@@ -111,7 +111,7 @@ pub enum EngineCommand {
     HangUp,
     /// Writes a record, and answers [`Event::Written`] if the record has a [`AwaitedRecord`].
     Write(Record),
-    /// The leader has opened a session under the journal's newest opening. The next one needs another.
+    /// Records that the leader has accepted the journal's newest opening number. The next session needs a new number.
     Opened,
     /// Begins the journal of a new worker, and answers [`Event::Renewed`].
     Renew,
@@ -143,7 +143,7 @@ pub struct Status {
 /// Where the stream to the leader stands.
 #[derive(Debug)]
 enum LeaderStreamState {
-    /// There is none. The next attempt is at this time.
+    /// There is no stream. The worker dials again at this time.
     Idle(Duration),
     Dialing {
         address: String,
@@ -170,7 +170,7 @@ impl LeaderStreamState {
     }
 }
 
-/// The journal belongs to another worker.
+/// Progress of replacing a journal that the leader has rejected.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum JournalRenewalStage {
     /// Attempts of the old journal still run.
@@ -179,13 +179,13 @@ enum JournalRenewalStage {
     Ordered,
 }
 
-/// See the [module](self).
+/// The protocol state of one worker: its stream, its contact with the leader, and its attempts.
 #[derive(Debug)]
 pub struct Engine {
     identity: Identity,
     /// The time of the current event, since boot.
     now: Duration,
-    /// When the worker started. Until its first contact, the leases of the attempts that it follows count from here.
+    /// When the worker started. Until its first contact, the leases of the attempts that it adopts count from here.
     started: Duration,
     stream: LeaderStreamState,
     nodes: LeaderCandidates,
@@ -195,7 +195,7 @@ pub struct Engine {
     renewing: Option<JournalRenewalStage>,
     held: HeldAttempts,
     contact: LeaderContact,
-    /// The phase that was acted upon.
+    /// The contact phase at the last event, to detect a change.
     phase: LeaderContactPhase,
     timers: Timers,
     /// A heartbeat is due.
@@ -251,7 +251,7 @@ impl Engine {
         }
     }
 
-    /// Takes what has happened, at this time since boot. Suspension counts.
+    /// Handles an event. `now` is the time since boot, including suspension.
     pub fn handle(&mut self, event: Event, now: Duration) {
         self.now = now;
         match event {
@@ -279,12 +279,13 @@ impl Engine {
         self.run_timers();
     }
 
-    /// Returns what is to be done, and forgets it.
+    /// Takes the pending commands, which the host must execute in order.
     pub fn take_commands(&mut self) -> Vec<EngineCommand> {
         std::mem::take(&mut self.held.orders)
     }
 
-    /// Returns when the last acknowledged heartbeat was sent, and the length of the session's lease. It stays after the session is given up.
+    /// Returns when the last acknowledged heartbeat was sent, and the length of the session's lease. It stays after the session is given
+    /// up.
     pub fn lease(&self) -> Option<(Duration, Duration)> {
         self.contact.lease()
     }

@@ -25,7 +25,7 @@ impl Engine {
         {
             bytes += self.held.add_to_batch(token, now, &mut batch);
         }
-        // After all reports.
+        // The goodbye is sent only after all reports.
         if self.held.untold.is_empty() && std::mem::take(&mut self.goodbye) {
             batch.goodbye = Some(pb::Goodbye { reason: "draining".to_owned(), ..pb::Goodbye::default() });
         }

@@ -1,4 +1,7 @@
 //! What a worker writes to its journal.
+//!
+//! The records let a restarted worker know which attempts may have started, so that it starts none twice. The host decides how to store
+//! them.
 
 use sched_core::run::RunResult;
 use sched_core::{AttemptToken, RunId, Timestamp};
@@ -62,7 +65,7 @@ pub enum AwaitedRecord {
 }
 
 impl Record {
-    /// Returns the mark to answer once the record is on disk. Records without one may be lost without harm.
+    /// Returns what the host reports to the engine once this record is on disk. Records that return `None` may be lost without harm.
     pub fn awaited_record(&self) -> Option<AwaitedRecord> {
         match self {
             Record::Started { token, .. } => Some(AwaitedRecord::Started(*token)),
@@ -81,9 +84,9 @@ pub struct RecoveredState {
     pub settled: BTreeSet<AttemptToken>,
     /// The largest token that was dropped from `settled`.
     pub forgotten: Option<AttemptToken>,
-    /// The time of the start, as the end of attempts that ended unseen.
+    /// When the worker started. It becomes the end time of attempts that were lost in the restart.
     pub at: Timestamp,
-    /// Started attempts that went on without the worker, and that it follows again. Each has its lease, or `None` if it is never stopped
+    /// Started attempts that went on without the worker, and that it adopts. Each has its lease, or `None` if it is never stopped
     /// for lack of contact.
     pub followed: BTreeMap<AttemptToken, Option<Duration>>,
 }

@@ -1,13 +1,14 @@
-//! Which tokens are over and done with, in bounded memory.
+//! Remembers the tokens of completed attempts, so that a repeated message cannot start one again.
+//!
+//! Memory is bounded: the lowest tokens are dropped, and the worker refuses any attempt that is as old as a dropped one.
 
 use sched_core::AttemptToken;
 use std::collections::BTreeSet;
 
-/// At some thousand runs a second, this is half a minute: far longer than any message is under way.
+/// Maximum number of tokens. At some thousand runs a second they cover half a minute, far longer than any message is in flight.
 const COMPLETED_TOKENS_MAX: usize = 100_000;
 
-/// Tokens that must never be started (again). When there are too many, the lowest go, and what is not above them can no longer be
-/// told from new.
+/// Tokens that must not be started again.
 #[derive(Debug, Default)]
 pub(crate) struct CompletedTokens {
     tokens: BTreeSet<AttemptToken>,

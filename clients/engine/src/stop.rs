@@ -1,4 +1,6 @@
 //! Why and how urgently an attempt is told to end.
+//!
+//! A stopped attempt has no verdict of its own, so the cause decides whether it counts as cancelled, failed or abandoned.
 
 use sched_core::run::Verdict;
 use sched_core::schedule::format_duration;
@@ -48,7 +50,7 @@ impl StopCause {
         }
     }
 
-    /// Returns the verdict on an attempt that ended for this cause, without an answer of its own.
+    /// Returns the verdict on an attempt that ended for this cause, without a reply of its own.
     pub fn verdict(self) -> Verdict {
         let reason = self.describe();
         match self {

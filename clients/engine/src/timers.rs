@@ -1,4 +1,6 @@
 //! What the passing of time causes: contact, dialling, heartbeats, repeats, leaving.
+//!
+//! The engine has no clock. It checks all deadlines after each event, and tells the host when to wake it next.
 
 use crate::contact::LeaderContactPhase;
 use crate::{Engine, EngineCommand, JournalRenewalStage, LeaderStreamState};
@@ -26,10 +28,10 @@ pub(crate) struct Timers {
 
 #[derive(Debug)]
 struct DrainState {
-    /// What still runs is told to end.
+    /// When the remaining attempts are told to end.
     stop_at: Duration,
     stopped: bool,
-    /// Nothing runs any more. Results that are not recorded by then are given up.
+    /// When the worker stops waiting for its results to be recorded. Set once nothing runs any more.
     gone_by: Option<Duration>,
 }
 
@@ -128,8 +130,8 @@ impl Engine {
         }
         tracing::info!(worker = self.identity.name, ?before, now = ?phase, "contact with the leader");
         let silent = self.stream.address().map(str::to_owned);
-        // The leader may have been cut off, or be frozen, while the stream is open. If there are other nodes to ask, they are asked while there
-        // is still time for attempts to continue.
+        // The leader may have been cut off, or be frozen, while the stream is open. If there are other nodes to ask, they are asked while
+        // there is still time for attempts to continue.
         let is_useless =
             phase >= LeaderContactPhase::Late || self.nodes.all.iter().any(|node| Some(node) != silent.as_ref());
         if phase > before && is_useless && self.is_stream_open() {
@@ -150,7 +152,7 @@ impl Engine {
                 self.push_command(EngineCommand::Dial(address.clone()));
                 LeaderStreamState::Dialing { address }
             }
-            // Until a node is known.
+            // No node is known, so wait for `Event::Nodes`.
             None => LeaderStreamState::Idle(Duration::MAX),
         };
     }

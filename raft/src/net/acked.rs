@@ -1,7 +1,7 @@
 //! The log position that each member has acknowledged to this leader. It distinguishes a log that went backwards from one that only lags.
 //!
 //! A log goes backwards if its data folder is a copy or was restored from a backup. Raft assumes that this never happens: the leader would
-//! count on entries that no longer exist, or stop. So openraft does not see such an answer. The member is treated as unreachable, and a log
+//! count on entries that no longer exist, or stop. So openraft does not see such a reply. The member is treated as unreachable, and a log
 //! line says to replace it. Positions acknowledged to earlier leaders are unknown, so their loss is not detected.
 
 use crate::types::LogId;

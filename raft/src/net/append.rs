@@ -1,9 +1,9 @@
 //! The log stream to one follower: several appends in flight, replies in order.
 //!
-//! A follower gets a new commit index at most once in [`COMMIT_DELAY`], and so applies many entries together. When the commit index advances
-//! and there are no new entries, openraft produces an append without any, which under load would double the messages. So it is asked for its
-//! next append only when the log has new entries, or after the delay. A read on a follower does not wait for that: its quorum round carries
-//! the commit index.
+//! A follower gets a new commit index at most once in [`COMMIT_DELAY`], and so applies many entries together. When the commit index
+//! advances and there are no new entries, openraft produces an append without any, which under load would double the messages. So it is
+//! asked for its next append only when the log has new entries, or after the delay. A read on a follower does not wait for that: its quorum
+//! round carries the commit index.
 
 use super::peers::Client;
 use super::wire::{RpcError, status_to_rpc_error};
@@ -29,9 +29,9 @@ const IN_FLIGHT_BYTES_MAX: usize = 8 * 1024 * 1024;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which the commit index is held back. Watchers on followers learn of a change that much later.
 const COMMIT_DELAY: Duration = Duration::from_millis(5);
-/// The same while entries come steadily, each less than this after the one before. The next entry will carry the index anyway.
+/// The commit delay while entries arrive less than this far apart. It can be longer, because the next entry carries the index anyway.
 const COMMIT_DELAY_UNDER_STEADY_LOAD: Duration = Duration::from_millis(40);
-/// Appends with entries after which they count as steady. A single task takes fewer.
+/// Number of consecutive appends from which the load counts as steady. A single task causes fewer.
 const APPENDS_FOR_STEADY_LOAD_MIN: u32 = 8;
 
 /// An append without a reply so far.

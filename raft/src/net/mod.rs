@@ -1,4 +1,7 @@
 //! The peer protocol: wire types, connections to peers, and the gRPC service.
+//!
+//! Each member gets separate connections for log entries, votes and snapshots, so that large messages never delay urgent ones. All input is
+//! checked before openraft sees it. Sockets and TLS are left to [`crate::transport`].
 
 mod acked;
 pub(crate) mod append;

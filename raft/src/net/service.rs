@@ -179,7 +179,7 @@ impl peer::peer_server::Peer for Service {
         if !is_transfer && core.timers.has_leader() {
             return Ok(Response::new(wire::encode_vote_reply(&election::denied_vote_response(&core))));
         }
-        // All that this changes is that openraft's own, longer lease does not count.
+        // Marking the request as a transfer makes openraft ignore its own, longer lease. It has no other effect.
         request.leadership_transfer_from = core.timers.vote();
         let reply = core.raft.vote(request).await.map_err(|e| Status::unavailable(format!("consensus: {e}")))?;
         Ok(Response::new(wire::encode_vote_reply(&reply)))

@@ -43,7 +43,7 @@ fn refuse_callers(callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>, er
     }
 }
 
-/// Proposes commands and waits for their answers, one per item, in order.
+/// Proposes commands and waits for their replies, one per item, in order.
 pub(crate) async fn propose(
     core: &RaftGroup,
     lane: ProposalSource,
@@ -215,7 +215,7 @@ async fn propose_group(group: ProposalGroup, stamp: Timestamp, in_flight: InFlig
     }
 }
 
-/// Sends the answers of one entry to its callers.
+/// Sends the replies of one entry to its callers.
 fn answer_callers(
     core: &RaftGroup,
     callers: Vec<(usize, oneshot::Sender<Vec<ProposeResult>>)>,
@@ -235,7 +235,7 @@ fn answer_callers(
     };
     let expected: usize = callers.iter().map(|(items, _)| items).sum();
     if replies.len() != expected {
-        // Should not happen, as apply answers each item of an entry. If it does, no caller may get another's answer.
+        // Should not happen, as apply answers each item of an entry. If it does, no caller may get another's reply.
         return answer_with_unknown_outcome(core, callers, "the answer was lost");
     }
     let mut replies = replies.into_iter();

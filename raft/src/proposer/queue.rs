@@ -23,7 +23,7 @@ const LOW_TRAFFIC_CLIENT_COMMANDS_MAX: usize = 64;
 pub(crate) enum ProposalSource {
     /// The leader's duties.
     Internal,
-    /// The same, for commands that wait for the next entry instead of causing one.
+    /// The leader's duties, for commands that wait for the next entry instead of causing one.
     Rider,
     /// A client.
     Client(CommandOrigin),
@@ -108,8 +108,8 @@ impl Queue {
 
     /// Wakes the proposer after a [`push`](Self::push), unless the commands are riders.
     ///
-    /// The proposer has its own thread, and would make an entry for the first of many clients. So a client lets the other tasks of its thread
-    /// run first. A lone client is not delayed: it has no other command in flight.
+    /// The proposer has its own thread, and would make an entry for the first of many clients. So a client lets the other tasks of its
+    /// thread run first. A lone client is not delayed: it has no other command in flight.
     pub(super) async fn notify_proposer(&self, lane: ProposalSource) {
         match lane {
             ProposalSource::Rider => return,
@@ -167,7 +167,7 @@ impl Queue {
         lanes.clients_first = had_clients && group.client_items == 0;
         lanes.internal.move_fitting_proposals_to_group(&mut group, ENTRY_COMMANDS_MAX, ENTRY_BYTES_MAX);
         if !group.items.is_empty() && lanes.internal.items + lanes.clients.items > 0 {
-            // For the commands that did not fit.
+            // Wake the proposer again for the commands that did not fit.
             self.wake.notify_one();
         }
         group
@@ -181,7 +181,7 @@ impl Queue {
         let mut lanes = self.lanes.lock();
         let was_full = lanes.in_flight >= self.in_flight_max;
         lanes.in_flight -= client_items;
-        // The last entry wakes the proposer too: a stream under backpressure can stall between `push` and `announce`.
+        // The last entry wakes the proposer too: a stream under backpressure can stall between `push` and `notify_proposer`.
         let is_awaited = (was_full || lanes.in_flight == 0) && !lanes.clients.proposals.is_empty();
         drop(lanes);
         if is_awaited {
@@ -276,7 +276,7 @@ impl PerSourceQueue {
     }
 }
 
-/// The commands of one entry, and the callers that wait for the answers.
+/// The commands of one entry, and the callers that wait for the replies.
 #[derive(Default)]
 pub(super) struct ProposalGroup {
     pub(super) items: Vec<EncodedItem>,
@@ -298,7 +298,7 @@ impl ProposalGroup {
     }
 }
 
-/// The answer to one command.
+/// The reply to one command.
 pub(crate) type ProposeResult = Result<Reply, ProposeError>;
 
 /// The source of commands, for fair queuing: commands of one origin delay each other before they delay those of others. The caller decides

@@ -23,7 +23,7 @@ const CONNECTIONS_MAX: usize = 512;
 const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 16;
 /// Time for a stranger to get the cluster key.
 const UNAUTHENTICATED_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time for the last answer to arrive before a connection is closed.
+/// Time for the last reply to arrive before a connection is closed.
 const CLOSE_DELAY: Duration = Duration::from_millis(500);
 
 /// The open connections.

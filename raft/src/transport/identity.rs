@@ -28,8 +28,8 @@ struct CurrentCredentials {
 }
 
 impl Identity {
-    /// Returns the identity of the node with the key `key` and this certificate. Other nodes must have a certificate of the cluster with the
-    /// fingerprint `trusted`.
+    /// Returns the identity of the node with the key `key` and this certificate. Other nodes must have a certificate of the cluster with
+    /// the fingerprint `trusted`.
     ///
     /// # Errors
     /// The certificate cannot be used.

@@ -1,8 +1,8 @@
 //! The network between peers: where their messages leave and enter a node.
 //!
 //! A replica calls its peers and serves their calls through a [`Network`]. In production that is [`Tcp`]: it alone opens and accepts
-//! connections, so encryption belongs there. The simulation passes its own. Each says who sends a request ([`RemoteEnd`]); what the sender may
-//! do is decided above, in `net/senders.rs`.
+//! connections, so encryption belongs there. The simulation passes its own. Each says who sends a request ([`RemoteEnd`]); what the sender
+//! may do is decided above, in `net/senders.rs`.
 
 mod connection;
 mod identity;

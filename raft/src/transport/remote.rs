@@ -53,7 +53,7 @@ impl RemoteEnd {
         stranger.is_some()
     }
 
-    /// Closes the connection soon, so that the last answer still arrives.
+    /// Closes the connection soon, so that the last reply still arrives.
     pub(crate) fn close(&self) {
         self.0.closed.cancel();
     }

@@ -48,8 +48,8 @@ fn io_error<'a>(path: &'a Path, action: &'static str) -> impl FnOnce(io::Error) 
     move |source| AccessError::Io { path: path.to_owned(), action, source }
 }
 
-/// Restricts access to a data folder and its contents to the owner. Skips the contents of `exempt`, the subfolders with files of runs. If this
-/// process runs as root, these subfolders can belong to the user of the runs.
+/// Restricts access to a data folder and its contents to the owner. Skips the contents of `exempt`, the subfolders with files of runs. If
+/// this process runs as root, these subfolders can belong to the user of the runs.
 ///
 /// # Errors
 /// The folder or a file in it belongs to another user or is a symbolic link.

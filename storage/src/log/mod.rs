@@ -122,7 +122,7 @@ impl RocksLog {
             None => change(&mut state),
         };
         let reply = changed.map(|change| {
-            // Even then, wait for the earlier writes: the caller may rely on them.
+            // Without a change, queue an empty append: the caller may rely on all earlier writes being durable.
             let change = change.unwrap_or(Change::Append { first: state.tail.next_index(), entries: Vec::new() });
             let (sender, reply) = oneshot::channel();
             // The receiver may be gone; that is not an error.

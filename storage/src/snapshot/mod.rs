@@ -3,8 +3,8 @@
 //! A snapshot is a RocksDB checkpoint. Its files are hard links, not copies, so the main cost is a flush. A snapshot is reported
 //! only once it is durable, and only then may the log be purged up to it.
 //!
-//! Entries are applied while a checkpoint is taken. All tables are flushed together, with their log position, so the checkpoint has the state
-//! after some batch, as the tables have after a crash.
+//! Entries are applied while a checkpoint is taken. All tables are flushed together, with their log position, so the checkpoint has the
+//! state after some batch, as the tables have after a crash.
 
 mod manifest;
 mod receive;

@@ -13,8 +13,8 @@ use std::path::Path;
 /// Remedy when received data does not match the manifest.
 const REMEDY_SEND_AGAIN: &str = "the transfer restarts; if this repeats, check the sender's disk and the network";
 
-/// Bytes written between two syncs. The log's syncs wait behind them, so a single sync at the end would delay the log by as long as the disk
-/// needs for a whole file.
+/// Bytes written between two syncs. The log's syncs wait behind them, so a single sync at the end would delay the log by as long as the
+/// disk needs for a whole file.
 const SYNC_INTERVAL_BYTES: usize = 1 << 20;
 
 /// A snapshot being received.

@@ -1,8 +1,8 @@
 //! The write-back buffer: the newest changes of the tables, before RocksDB gets them.
 //!
-//! Most changes are short-lived. A run is written when it is created, assigned and completed, and enters and leaves three indexes on the way.
-//! RocksDB would store, flush and compact every version, and a tombstone for each index entry. It gets only the last version from here, and
-//! nothing for a key that came and went.
+//! Most changes are short-lived. A run is written when it is created, assigned and completed, and enters and leaves three indexes on the
+//! way. RocksDB would store, flush and compact every version, and a tombstone for each index entry. It gets only the last version from
+//! here, and nothing for a key that came and went.
 //!
 //! The buffer keeps all versions, numbered by their batch, so that a view stays consistent while later batches are added.
 
@@ -211,7 +211,7 @@ impl Buffer {
         put.map(|(key, _)| key.to_vec())
     }
 
-    /// Returns the range deletions. They take effect before the [`outcomes`](Self::net_changes).
+    /// Returns the range deletions. They take effect before the [`net_changes`](Self::net_changes).
     pub(super) fn deleted_ranges(&self) -> &[DeletedRange] {
         &self.ranges
     }

@@ -19,7 +19,7 @@ pub(super) struct Layers {
     pub(super) open: SharedBuffer,
     /// The buffer before it, which is written to the database in the background. Afterwards it serves as a cache.
     pub(super) sealed: SharedBuffer,
-    /// The database without both.
+    /// The database as it was before both buffers.
     pub(super) base: Arc<DatabaseSnapshotLayer>,
 }
 
@@ -74,7 +74,7 @@ impl LayeredView {
         let (table, limit) = (query.table, query.limit);
         let mut rest = query;
         if let Some((last, _)) = pairs.get(limit - 1) {
-            // Keys beyond it would be cut off.
+            // The buffer alone fills the limit, so the lower layers need not be scanned beyond its last key.
             *(if query.is_descending { &mut rest.from } else { &mut rest.to }) = last;
         }
         let parts = buffer.read().undeleted_ranges(rest, batch);

@@ -56,7 +56,7 @@ impl Writer {
         self.write_back.clone()
     }
 
-    /// Whether [`encrypt`](Self::rotate_write_buffer) would have to wait.
+    /// Whether [`rotate_write_buffer`](Self::rotate_write_buffer) would have to wait.
     pub(super) fn is_flush_in_progress(&self) -> bool {
         self.write_back.written.get().is_none()
     }
@@ -74,7 +74,7 @@ impl Writer {
         let next = Arc::new(BufferFlush { layers: Arc::new(Layers { open, sealed, base }), written: OnceLock::new() });
         let before = std::mem::replace(&mut self.write_back, next.clone());
         let write = move || {
-            // On this thread, because to free a buffer takes a millisecond.
+            // Free the old buffer on this background thread, because that takes a millisecond.
             drop(before);
             // The next call of `finish` gets the result.
             let _ = next.finish();

@@ -70,7 +70,7 @@ pub fn read_toml<T: DeserializeOwned + clap::Args>(path: &Path) -> Result<T, Con
     let settings: toml::Table = toml::from_str(&text).map_err(|e| bad(e.to_string().trim_end().to_owned()))?;
     let arguments = T::augment_args(clap::Command::new("settings"));
     let known: Vec<&str> = arguments.get_arguments().map(|arg| arg.get_id().as_str()).collect();
-    // Structures that contain others cannot refuse unknown keys themselves, nor report the line of a wrong value.
+    // Check each key separately: with flattened structs, serde neither rejects unknown keys nor reports the line of a wrong value.
     for (key, value) in &settings {
         let alone = toml::Table::from_iter([(key.clone(), value.clone())]);
         let problem = match alone.try_into::<T>() {
@@ -103,7 +103,7 @@ pub fn invalid_setting(setting: &'static str, value: &dyn ToString, problem: imp
 /// Reads a length of time, in milliseconds.
 ///
 /// # Errors
-/// It is none, or out of range.
+/// The value is not a duration, or is out of range.
 pub fn parse_duration_within(
     setting: &'static str,
     value: &str,
@@ -137,10 +137,10 @@ pub fn check_member_address(setting: &'static str, value: String) -> Result<Stri
     }
 }
 
-/// Checks the address of a service that gets HTTP requests. An empty one counts as not set.
+/// Checks the URL of an HTTP service. An empty value counts as not set.
 ///
 /// # Errors
-/// It is not an http or https address.
+/// It is not an http or https URL.
 pub fn check_http_url(setting: &'static str, value: Option<String>) -> Result<String, ConfigError> {
     let value = value.unwrap_or_default().trim().to_owned();
     if value.is_empty() || value.len() <= NOTIFY_URL_BYTES_MAX && is_http_url(&value) {

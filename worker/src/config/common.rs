@@ -7,7 +7,7 @@ use std::path::PathBuf;
 
 /// Default time for runs to finish when the daemon stops.
 const DRAIN_TIMEOUT_DEFAULT: &str = "10s";
-/// A day. Before a longer drain, use `schedcli workers drain`.
+/// Longest drain timeout: one day. For a longer drain, run `schedcli workers drain` before the stop.
 const DRAIN_MS_MAX: u64 = 24 * 60 * 60 * 1000;
 
 crate::define_settings! {

@@ -88,7 +88,7 @@ impl MailConfig {
         }
     }
 
-    /// A login without a relay is a mistake that would show only when the first mail fails.
+    /// Rejects relay settings if no relay is set. Otherwise the mistake would show only when the first mail fails.
     fn check_unset_without_relay(&self) -> Result<(), ConfigError> {
         let problem = "means something only together with smtp_relay, for example mail.example.org:587";
         if !self.user.is_empty() {

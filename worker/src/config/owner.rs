@@ -15,13 +15,13 @@ use std::path::PathBuf;
 const ACTIONS: [&str; 6] = ["command", "container", "http", "kubernetes", "mail", "sample"];
 /// Extra rights that a container can have: the machine's network, and full privileges.
 const PRIVILEGES: [&str; 2] = ["host-network", "privileged"];
-/// Word for the engine that this machine has.
+/// Value of the setting `containers` that selects whichever engine this machine has.
 const AUTO_ENGINE_KEYWORD: &str = "auto";
 /// Suffix of paths that containers may only read.
 const READ_ONLY_SUFFIX: &str = ":ro";
-/// Word for all names.
+/// Value of a list setting that allows all names.
 const ALLOW_ANY_KEYWORD: &str = "any";
-/// Word for an empty list.
+/// Value of a list setting that allows no name.
 const ALLOW_NONE_KEYWORD: &str = "none";
 
 /// Which container engine a worker uses.
@@ -30,9 +30,9 @@ pub enum EngineChoice {
     /// None: it runs no containers.
     #[default]
     None,
-    /// The first one that answers on this machine.
+    /// The first engine on this machine that accepts a connection.
     Auto,
-    /// The one with this socket.
+    /// The engine that listens on this socket.
     Socket(PathBuf),
 }
 
@@ -71,10 +71,10 @@ pub struct OwnerRules {
     #[serde(serialize_with = "serialize_allow_list")]
     pub allow_users: AllowList,
     /// The engine that runs containers. This and the following fields are `None` where they depend on the cluster: see
-    /// `OwnerRules::in_cluster`.
+    /// `OwnerRules::with_cluster_defaults`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub containers: Option<EngineChoice>,
-    /// Folders and files of this machine that containers may have, exactly these.
+    /// Folders and files of this machine that containers may mount. Paths below them are not included.
     #[serde(serialize_with = "serialize_optional_allow_list", skip_serializing_if = "Option::is_none")]
     pub container_paths: Option<AllowList>,
     /// Rights that containers may ask for.
@@ -117,8 +117,8 @@ impl OwnerRules {
         })
     }
 
-    /// Restricts the rules to those of a node. Root is for stand-alone workers only. `may_share_user` says whether commands may have the node's
-    /// user id; if they must not and would, the node runs no tasks.
+    /// Restricts the rules to those of a node. Root is for stand-alone workers only. `may_share_user` says whether commands may have the
+    /// node's user id; if they must not and would, the node runs no tasks.
     ///
     /// # Errors
     /// The rules name root, or commands that the node must not run.
@@ -245,7 +245,7 @@ fn check_known_names(setting: &'static str, what: &str, list: &AllowList, known:
     }
 }
 
-/// Reads names, or one of the words for all and none. An empty list allows none.
+/// Parses a list of names, or the keyword `any` or `none`. An empty list allows none.
 fn parse_allow_list(names: Vec<String>) -> AllowList {
     let names: Vec<String> = names.iter().map(|name| name.trim().to_owned()).filter(|name| !name.is_empty()).collect();
     match names.as_slice() {

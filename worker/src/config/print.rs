@@ -30,7 +30,7 @@ const NON_SETTING_VARIABLES: [&str; 22] = [
     "SCHED_TIMEOUT",
 ];
 
-/// Writes labels the way a source gives them.
+/// Serializes labels as in the settings: a list of `key=value`.
 ///
 /// # Errors
 /// The serializer failed.
@@ -38,7 +38,7 @@ pub fn serialize_labels<S: Serializer>(labels: &BTreeMap<String, String>, to: S)
     to.collect_seq(labels.iter().map(|(key, value)| format!("{key}={value}")))
 }
 
-/// Writes milliseconds the way a source gives them.
+/// Serializes milliseconds as in the settings, for example `10s`.
 ///
 /// # Errors
 /// The serializer failed.

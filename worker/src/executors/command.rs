@@ -1,4 +1,4 @@
-//! `command`: a process, its user and limits, its input and output, and its whole group killed when it is over.
+//! The action `command`: runs a process with the task's user, limits and input, captures its output, and kills what it leaves behind.
 
 use super::not_started::StartPlace;
 use super::process::ProcessGroup;
@@ -41,28 +41,29 @@ use tokio::time::{sleep, timeout};
 
 /// `EX_TEMPFAIL`: the process or container asks to be run again later.
 const SNOOZE_CODE: i32 = 75;
-/// For how long, as an exit code cannot say.
+/// Delay of a run that exits with [`SNOOZE_CODE`]. It is fixed, because an exit code cannot carry a duration.
 const SNOOZE_MS: u64 = 60_000;
-/// Of interpreters that reject an argument, and of `env` and shells that cannot start a program.
+/// Exit codes that suggest that the program never ran: an interpreter rejected an argument, or `env` or a shell could not start it.
 const NOT_EXECUTED_EXIT_CODES: [i32; 3] = [2, 126, 127];
-/// POSIX has schedulers set `SHELL` to what interprets their commands. The login shell of a service's user often refuses to run.
+/// Value of `SHELL`, as POSIX specifies for cron. The login shell is not used, because service accounts often have `nologin`.
 const SHELL: &str = "/bin/sh";
-/// After the end of a process without a supervisor, others that hold its output have this long to write their last words.
+/// How long output is still read after an unsupervised process has ended. Its children may still be writing.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_millis(1000);
-/// Longest time for which a start keeps others waiting. Its user can delay it for any time, for example with a lease on the program's file.
+/// Longest time for which a starting command holds its start permit. The command's user can stall the start for ever, for example with a
+/// file lease on the program.
 const START_PERMIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Requests for a process that may be lost, before its run is postponed.
+/// How often a start request is sent if it keeps getting lost. After that, the run is snoozed.
 const START_REQUESTS_MAX: u32 = 3;
-/// As much as a pipe holds.
+/// Largest read of output: the capacity of a pipe.
 const READ_BYTES: usize = 64 * 1024;
 
-/// Longest wait for a look at the files of a command that has failed.
+/// Timeout for inspecting the program of a failed command, to explain the failure.
 const INSPECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A path of a task can lead to a mount that hangs, or to a folder whose lock one of its processes holds.
+/// Threads that access the paths of tasks. Such an access can block for ever, on a hanging mount or on a folder that a command has locked.
 static FILE_THREADS: NamespaceThreads = NamespaceThreads::new(16);
 
-/// What every process of a worker finds around it. Nothing else of the daemon's environment is passed on.
+/// The environment variables that every command inherits from the worker. No others are passed on.
 #[derive(Clone, Debug)]
 pub struct BaseEnvironment {
     /// `PATH`.
@@ -72,7 +73,7 @@ pub struct BaseEnvironment {
 }
 
 impl BaseEnvironment {
-    /// Takes both from the daemon's own environment, with a default for each.
+    /// Reads `PATH` and `LANG` from the daemon's environment, with a default for each.
     pub fn from_environment() -> Self {
         let get = |name: &str| std::env::var_os(name).filter(|value| !value.is_empty());
         Self {
@@ -86,7 +87,7 @@ impl BaseEnvironment {
 pub struct CommandExecutor {
     surroundings: BaseEnvironment,
     users: Arc<CommandUsers>,
-    /// Holds what runs, whatever becomes of the daemon.
+    /// Starts the supervisors, which control the processes even if the daemon dies.
     supervision: Option<SupervisorManager>,
     outside: Arc<DetachedAttempts>,
     clock: WorkerClock,
@@ -131,7 +132,7 @@ impl CommandExecutor {
             if !job.inputs.is_empty() {
                 return Outcome::snooze(SNOOZE_MS, format!("its inputs cannot be written: {e}"));
             }
-            // Few commands write a result, and this one may be meant to free the disk.
+            // Start anyway: few commands write a result, and this command may be the one that frees a full disk.
             tracing::warn!(run = %job.run, error = %e, "result file not created");
         }
         let launch = || self.build_launch(job, action, place.clone(), &input);
@@ -166,7 +167,7 @@ impl CommandExecutor {
         }
     }
 
-    /// Judges the end of a process, and looks in its files for the cause if its program may not have started.
+    /// Returns the outcome of a process. If its program seems not to have started, inspects the program's file to give a better reason.
     async fn judge_with_inspection(
         &self,
         job: &Job,
@@ -250,7 +251,7 @@ impl CommandExecutor {
                 Ok(process) => monitor_process(supervision, process, pipe, stop, output).await,
                 Err(e) => ProcessEnd::NotStarted(e).into(),
             };
-            // Nothing was started, so this also holds for at-most-once runs.
+            // A lost request has started nothing, so repeating it is safe even for at-most-once runs.
             if ended.is_request_lost() && requests < START_REQUESTS_MAX {
                 requests += 1;
                 continue;
@@ -313,7 +314,7 @@ impl CommandExecutor {
         Ok((launch, pipe::Receiver::from_owned_fd(OwnedFd::from(reader))?))
     }
 
-    /// The task's own stands above the worker's, and what says which run it is above both.
+    /// Returns the environment of a command. The task's variables override the worker's, and those that identify the run override both.
     fn environment(
         &self,
         job: &Job,
@@ -327,7 +328,7 @@ impl CommandExecutor {
             ("USER".into(), place.name.clone()),
             ("LOGNAME".into(), place.name.clone()),
         ];
-        // A session has the system's own.
+        // In a PAM session, `LANG` comes from the system's settings instead.
         all.extend(place.login.is_none().then(|| ("LANG".into(), self.surroundings.lang.clone())));
         let owned = |(name, value): (String, String)| (name.into(), value.into());
         all.extend(trace_variable(job).map(owned));
@@ -400,7 +401,7 @@ fn spawn_process_group(launch: ProcessLaunch) -> io::Result<ProcessGroup> {
     ProcessGroup::spawn(&mut command)
 }
 
-/// What tells a process who it is. It stands above the task's own environment.
+/// Returns the environment variables that identify the run. They override the task's own variables.
 pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
     let mut identity = vec![
         ("SCHED_TASK".to_owned(), job.run.task.to_string()),
@@ -418,12 +419,12 @@ pub(super) fn run_identity_env_vars(job: &Job) -> Vec<(String, String)> {
     identity
 }
 
-/// Names the trace to which a process belongs. The task's own environment stands above it.
+/// Returns the variable `TRACEPARENT`, if the run belongs to a trace. The task's own variables override it.
 pub(super) fn trace_variable(job: &Job) -> Option<(String, String)> {
     Some(("TRACEPARENT".to_owned(), job.trace?.to_string()))
 }
 
-/// Passes on the output of a process and what it is told, until it has ended or is detached.
+/// Copies the output of a process and forwards stop requests to its supervisor, until the process has ended or is detached.
 async fn monitor_process(
     supervision: &SupervisorManager,
     mut process: SupervisedProcess,
@@ -448,7 +449,7 @@ async fn monitor_process(
         }
     }
     let ended = process.collect_outcome().await;
-    // Only the supervisor has the other end, and it closes that before it reports the end of a process.
+    // Read the rest of the output. This cannot hang: the supervisor is the only writer, and closes the pipe before it reports the end.
     if is_open && !matches!(ended.end, ProcessEnd::NotStarted(_) | ProcessEnd::SupervisorBlocked) {
         pump.await;
     }
@@ -466,7 +467,7 @@ async fn copy_output(mut pipe: pipe::Receiver, output: &mut OutputWriter) {
                 return;
             }
         }
-        // Grown only for processes that write much.
+        // The buffer starts small, and grows only if the process fills it.
         if buffer.len() == buffer.capacity() && buffer.capacity() < READ_BYTES {
             buffer = Vec::with_capacity(buffer.capacity() * 2);
         }
@@ -500,7 +501,7 @@ pub(super) fn outcome_from_exit_code(code: i32, out_of_memory: bool, success_cod
     outcome.with_code(code)
 }
 
-/// The exit code, or 128 and the signal, as shells count.
+/// Returns the exit code as a shell reports it: 128 plus the signal number for a killed process.
 fn shell_exit_code(status: ExitStatus) -> i32 {
     status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0))
 }

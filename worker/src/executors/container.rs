@@ -1,8 +1,8 @@
 //! `container`: runs an image on this machine, through Docker or Podman.
 //!
 //! The container belongs to its engine, so it survives a restart of the worker, which finds it again by its name and its record
-//! ([`crate::detached`]). It is created under a name that is unique for the attempt, started once, and removed when the cluster has recorded its
-//! end. A [supervisor](sched_supervisor::container) ends it if the worker cannot.
+//! ([`crate::detached`]). It is created under a name that is unique for the attempt, started once, and removed when the cluster has
+//! recorded its end. A [supervisor](sched_supervisor::container) ends it if the worker cannot.
 
 mod engine;
 mod log;
@@ -45,15 +45,15 @@ use watch::ContainerSupervision;
 
 /// Names of labels: the cluster's id, and the attempt.
 const LABELS: [&str; 2] = ["sched.cluster", "sched.attempt"];
-/// The log of a container, before the engine deletes its beginning. Each line takes some 75 bytes more there.
+/// Size limits of a container's log, beyond which the engine deletes the oldest part. The engine adds about 75 bytes to each line.
 const LOG_OPTIONS: [(&str, &str); 2] = [("max-size", "20m"), ("max-file", "3")];
-/// When the engine or the disk fails before anything has started.
+/// Delay before the next try if the engine or the disk fails before the container has started.
 const ENGINE_FAILURE_RETRY_DELAY_MS: u64 = 10_000;
-/// How often a container is created whose start has had no answer.
+/// Maximum number of tries to create and start a container if the engine does not respond to the start.
 const START_TRIES_MAX: usize = 3;
 /// Time for an engine to create and start a container that an earlier worker has asked for.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause between two looks for a container from before a restart.
+/// How often a restarted worker polls for the container that it adopts.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for an engine to kill a container.
 const KILL_TIMEOUT: Duration = Duration::from_secs(15);
@@ -147,8 +147,8 @@ impl ContainerExecutor {
         }
     }
 
-    /// Starts the container that `body` describes, or finds that of an earlier worker, and follows it. Its lease is renewed all the time,
-    /// because every call to the engine can take longer than that.
+    /// Starts the container that `body` describes or, without `body`, adopts that of an earlier worker. Then waits for its end. The lease
+    /// is renewed concurrently, because a single call to the engine can outlast it.
     async fn supervise(
         &self,
         engine: &Engine,
@@ -158,7 +158,7 @@ impl ContainerExecutor {
         stop: &mut StopSignal,
         output: &mut OutputWriter,
     ) -> Outcome {
-        // By its name, which a second try to create it has, too.
+        // The supervisor knows the container by name, because the id changes if the container has to be created again.
         let name = container_name(&record.cluster, &record.job);
         let supervision = self.supervision.as_ref();
         let watch =
@@ -173,7 +173,7 @@ impl ContainerExecutor {
                     None => find_adopted_container(engine, &name, action, output).await,
                 }
             };
-            // A container of an earlier worker may have ended by itself, before the reason to stop it.
+            // Keep looking for an adopted container until the order to kill: it may have ended already, and then its own result counts.
             let urgency = body.as_ref().map_or(StopUrgency::Kill, |_| StopUrgency::Terminate);
             let outcome = tokio::select! {
                 found = found => match found {
@@ -254,7 +254,7 @@ impl ContainerExecutor {
         };
         let (state, told) = match attended {
             Ok(attended) => attended,
-            // The supervisor goes on.
+            // The container may still run, so its supervisor is not released.
             Err(outcome) => return outcome,
         };
         log.copy_remaining(&engine.docker, &id, output).await;
@@ -274,7 +274,8 @@ impl ContainerExecutor {
         }
     }
 
-    /// Ends a container. The reason is noted first, so that a later worker does not take the exit code for the container's own answer.
+    /// Stops a container. The reason is stored first, so that a restarted worker does not mistake the exit code for the container's own
+    /// result.
     async fn stop_container(&self, engine: &Engine, job: &Job, id: &str, order: SupervisorCommand) {
         if let (SupervisorCommand::Terminate(why) | SupervisorCommand::Kill(why), Some(file)) =
             (order, self.outside.file(job.token))
@@ -335,7 +336,7 @@ async fn start(
 ) -> Result<(String, State), Outcome> {
     for _ in 0..START_TRIES_MAX {
         let id = engine.create(name, body).await.map_err(not_started_outcome)?;
-        // Before the start, so that the container never runs without it.
+        // Start the supervisor first, so that the container never runs unsupervised.
         if let Some(Err(e)) = watch.map(ContainerSupervision::ensure_supervisor) {
             return Err(Outcome::failure(format!("the container has no supervisor: {e}")));
         }
@@ -344,7 +345,7 @@ async fn start(
         if has_started.map_err(|problem| Outcome::failure(problem.to_string()))? {
             return Ok((id, State::Running));
         }
-        // This also defeats a start that is still under way.
+        // Removing the container also makes a start fail that the engine is still processing.
         let removed = engine.remove(&id).await;
         removed.map_err(kill_failed_outcome)?;
         if job.delivery == DeliveryGuarantee::AtMostOnce {
@@ -357,7 +358,8 @@ async fn start(
     ))
 }
 
-/// Kills a container. Returns only if that has not worked in time: who waits for its end learns of it before.
+/// Kills a container, and returns after [`KILL_TIMEOUT`]. The caller also waits for the container's end, so a return means that the kill
+/// has failed.
 async fn kill(engine: &Engine, id: &str) {
     let killed = async {
         engine.stop(id, Duration::ZERO).await;
@@ -416,10 +418,10 @@ async fn find_adopted_container(
     let give_up = Instant::now() + CREATE_TIMEOUT;
     let found = loop {
         match engine.inspect(name).await {
-            // The worker may have asked for it just before its end.
+            // The earlier worker may have requested the container just before it ended, so give the engine time to start it.
             Ok(None | Some(ContainerInfo { state: State::Created, .. })) if Instant::now() < give_up => {}
             Ok(found) => break found,
-            // It may be restarting, too.
+            // The engine may be restarting too, so try again.
             Err(_) => {}
         }
         sleep(POLL_INTERVAL).await;
@@ -433,7 +435,7 @@ async fn find_adopted_container(
                 Some(value.strip_prefix(prefix).unwrap_or(value).as_bytes())
             });
             output.set_secret_mask(SecretRedactor::new(values));
-            // The log has it from the beginning.
+            // The engine's log has the whole output, which is copied again.
             output.delete_previous_output().await;
             Ok((found.id, found.state))
         }
@@ -490,8 +492,8 @@ fn mount_result_and_inputs(body: &mut ContainerCreateBody, job: &Job, folder: &P
     }
 }
 
-/// Writes a volume as the engines read it. They would create a missing folder. A named volume belongs to its namespace: the
-/// engine also has those of other namespaces and programs.
+/// Formats a volume as `source:target[:ro]`. A missing path is an error, because the engine would create it. A named volume gets a suffix
+/// for its namespace, so that a task cannot mount the volumes of others.
 fn format_bind_mount(volume: &Volume, namespace: &str) -> Result<String, String> {
     if volume.is_path() && !Path::new(&volume.source).exists() {
         return Err(format!("{} does not exist on this worker", volume.source));

@@ -1,7 +1,7 @@
 //! HTTP clients that reach only the addresses that a namespace may reach.
 //!
-//! A name can resolve to anything, and to something else a moment later. So the check is part of the connection: the client looks the name up
-//! itself, and dials only the addresses that have passed.
+//! A name can resolve to anything, and to something else a moment later. So the check is part of the connection: the client looks the name
+//! up itself, and dials only the addresses that have passed.
 
 use crate::offload::NamespaceThreads;
 use parking_lot::Mutex;
@@ -13,7 +13,7 @@ use std::error::Error;
 use std::net::{SocketAddr, ToSocketAddrs as _};
 use std::time::Duration;
 
-/// Until a connection is made; the timeout of the whole exchange may be shorter.
+/// Connect timeout. The timeout of the whole request may be shorter.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients that are kept: one for each rule in use. Creating one reads the trusted certificates of the system, which takes milliseconds.
 const CLIENTS_MAX: usize = 32;
@@ -22,9 +22,9 @@ const BLOCKED_HOST: &str = "out-of-reach.invalid";
 
 type BoxedError = Box<dyn Error + Send + Sync>;
 
-/// The clients in use, the last used one last.
+/// Cached clients, the most recently used one last.
 static CLIENTS: Mutex<Vec<(EgressRule, Client)>> = Mutex::new(Vec::new());
-/// A lookup blocks its thread for as long as the name's owner likes.
+/// Threads for DNS lookups. A hostile name server can block a lookup for a long time.
 static LOOKUP_THREADS: NamespaceThreads = NamespaceThreads::new(32);
 
 tokio::task_local! {
@@ -63,8 +63,8 @@ fn build_egress_client(reach: &EgressRule) -> Result<Client, String> {
     if rustls::crypto::CryptoProvider::get_default().is_none() {
         return Err("no HTTP client: no TLS provider is installed in this process".to_owned());
     }
-    // The client resolves names only. An address in a URL is checked here, where others choose a proxy: for a forbidden one, it is a name
-    // that the resolver refuses.
+    // An IP address in a URL bypasses the resolver, so the proxy hook checks it. A forbidden address gets a proxy whose name the resolver
+    // rejects, which fails the request.
     let rule = reach.clone();
     let forbidden = Proxy::custom(move |url| {
         let host = url.host_str().unwrap_or_default();

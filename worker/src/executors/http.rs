@@ -1,9 +1,9 @@
-//! `http`: one request, judged by the status of its answer and, where the task asks for it, by the answer's headers and body.
+//! `http`: one request, judged by the status of its response and, where the task asks for it, by the response's headers and body.
 //!
-//! Redirects are not followed: the answer is judged as it is. Followed, a POST would silently become a GET, and headers meant for one
+//! Redirects are not followed: the response is judged as it is. Followed, a POST would silently become a GET, and headers meant for one
 //! host would reach another.
 //!
-//! An address may hold secrets, in its path too: reasons name the host at most.
+//! A URL may hold secrets, in its path too: reasons name the host at most.
 
 use super::{Outcome, egress_client, format_timeout, on_behalf_of, secrets};
 use crate::WorkerClock;
@@ -25,22 +25,22 @@ use std::io::{self, Read};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Names the run, the same for all its attempts, so that the other side can tell a repeat.
+/// Header that identifies the run. All attempts send the same value, so that the server can detect a repeated request.
 const IDEMPOTENCY_KEY: HeaderName = HeaderName::from_static("idempotency-key");
-/// Characters of the cluster's id in it.
+/// Number of characters of the cluster's id in the idempotency key.
 const CLUSTER_ID_PREFIX_CHARS: usize = 8;
 /// The trace to which the request belongs.
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
-/// Of an answer, read and kept at most; the rest is not waited for.
+/// Maximum number of bytes that are read of a response body. The rest is ignored.
 const BODY_BYTES_MAX: usize = 1024 * 1024;
-/// For a task that does not say.
+/// Request timeout of tasks that set none.
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
-/// Longest delay that `Retry-After` can ask for: a mistake on the other side must not bury the run.
+/// Longest delay that `Retry-After` can ask for, so that a server's mistake cannot postpone the run for ever.
 const RETRY_AFTER_MS_MAX: u64 = 24 * 60 * 60 * 1000;
-/// For an answer that asks for a delay of nothing, or until a moment that has passed.
+/// Delay if `Retry-After` is zero or names a time in the past.
 const RETRY_AFTER_MS_DEFAULT: u64 = 10 * 1000;
 
-/// Matching a large expression can take minutes, and decompressing seconds.
+/// Threads that process responses. Matching a large regular expression can take minutes, and decompressing can take seconds.
 static RESPONSE_THREADS: NamespaceThreads = NamespaceThreads::new(1);
 
 /// Sends requests.
@@ -56,8 +56,8 @@ impl HttpExecutor {
         Self { clock, cluster }
     }
 
-    /// Returns what identifies a run to other systems. A restored cluster uses the numbers of runs again that the old one has created since the
-    /// backup, and a system that knows them would ignore the new ones.
+    /// Returns the idempotency key of a run. It contains the cluster's id, because a restored cluster reuses the run numbers since its
+    /// backup, and a server would ignore these runs as repeats.
     fn idempotency_key(&self, job: &Job) -> String {
         let cluster = self.cluster.borrow();
         match cluster.get(..CLUSTER_ID_PREFIX_CHARS).unwrap_or(cluster.as_str()) {
@@ -102,11 +102,11 @@ impl HttpExecutor {
         let has_expectations = action.expect.is_some() || !action.expect_headers.is_empty();
         let body = read_body(job, &mut response, output, action.expect.is_some() || action.keep_result).await;
         let outcome = match body {
-            // The verdict stands by the status; only a success needs its whole answer to be one.
+            // If the status already means failure or snooze, problems with the body do not matter.
             _ if outcome.verdict != Outcome::success().verdict => outcome,
             Err(problem) => Outcome::failure(problem),
             Ok(body) if has_expectations => {
-                // An expression could otherwise test guesses of a secret that the host repeats.
+                // Mask the headers before matching. Otherwise a task could use patterns to guess a secret that the server echoes.
                 let mask = |(name, value): (&HeaderName, &HeaderValue)| {
                     (name.clone(), output.redact(value.as_bytes().to_vec()))
                 };
@@ -128,7 +128,7 @@ fn success(action: &HttpAction, body: Vec<u8>) -> Outcome {
     Outcome { result: if action.keep_result { body } else { Vec::new() }, ..Outcome::success() }
 }
 
-/// Returns what a reason may say of an address.
+/// Returns the only parts of a URL that a failure reason may show. The rest can contain secrets.
 fn format_host_and_port(url: &Url) -> String {
     let name = url.host_str().unwrap_or_default();
     url.port().map_or_else(|| name.to_owned(), |port| format!("{name}:{port}"))
@@ -141,7 +141,7 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
     if !matches!(url.scheme(), "http" | "https") {
         return Err(format!("the task's URL begins with {}:, not with http: or https:", url.scheme()));
     }
-    // The builder makes a header of a name and password in the address.
+    // The builder turns a user name and password in the URL into an `Authorization` header.
     let mut request = client.request(method, url).build().map_err(|e| format_error_chain(&e.without_url()))?;
     let identity = HeaderValue::try_from(identity).map_err(|e| e.to_string())?;
     request.headers_mut().insert(IDEMPOTENCY_KEY, identity);
@@ -149,7 +149,7 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         let trace = HeaderValue::try_from(trace.to_string()).map_err(|e| e.to_string())?;
         request.headers_mut().insert(TRACEPARENT, trace);
     }
-    // Without it, any encoding would do.
+    // Without this header, the server may choose an encoding that cannot be decoded here.
     request.headers_mut().insert(ACCEPT_ENCODING, HeaderValue::from_static("gzip"));
     let plain = action.headers.iter().map(|header| (&header.name, header.value.clone().into_bytes()));
     let mut headers: Vec<(&String, Vec<u8>)> = plain.collect();
@@ -165,7 +165,7 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         })?;
         // Kept out of debug output.
         value.set_sensitive(true);
-        // The task's own take the place of those above.
+        // The task's headers replace the default headers that were set above.
         if [IDEMPOTENCY_KEY, AUTHORIZATION, ACCEPT_ENCODING, TRACEPARENT].contains(&name) && !own.contains(&name) {
             request.headers_mut().remove(&name);
             own.push(name.clone());
@@ -173,7 +173,7 @@ fn build_request(client: &Client, job: &Job, action: &HttpAction, identity: &str
         request.headers_mut().append(name, value);
     }
     if let Some(secret) = &action.secret_input {
-        // With a wrong length, the host would get a part of the secret, which is not masked if it is repeated.
+        // A shorter `Content-Length` would send only a part of the secret. If the server echoed that part, it would not be masked.
         request.headers_mut().remove(CONTENT_LENGTH);
         *request.body_mut() = Some(secrets::resolve_secret_ref(secret, &job.secrets)?.into());
     } else if !action.body.is_empty() {
@@ -215,7 +215,7 @@ fn has_secrets(job: &Job) -> bool {
     job.secrets.values().next().is_some()
 }
 
-/// Checks the headers and the body of an answer. Blocks.
+/// Checks the headers and the body of a response. Blocks.
 fn check_expectations(action: &HttpAction, headers: &[(HeaderName, Vec<u8>)], body: &[u8]) -> Result<(), String> {
     for Header { name, value: pattern } in &action.expect_headers {
         let regex = compile_pattern(pattern)?;
@@ -241,7 +241,7 @@ pub fn requested_delay_ms(status: StatusCode, headers: &HeaderMap, now: Timestam
     retry_after_ms(headers.get(RETRY_AFTER).filter(|_| is_overloaded)?.to_str().ok()?, now)
 }
 
-/// Reads seconds or a date. What asks for no pause gets one all the same: an overloaded server means it.
+/// Parses `Retry-After`, in seconds or as a date. A delay of zero becomes the default delay, because the server is overloaded.
 fn retry_after_ms(value: &str, now: Timestamp) -> Option<u64> {
     let value = value.trim();
     let ms = match value.parse::<u64>() {
@@ -277,7 +277,8 @@ async fn read_body(
         return if keep { Err(note.to_owned()) } else { Ok(Vec::new()) };
     }
     let (mut room, mut kept) = (BODY_BYTES_MAX, Vec::new());
-    // A mask holds back what may begin a secret. If the host repeats a guess, the live output would show whether it does.
+    // Do not stream if there are secrets. Masking delays bytes that match the start of a secret, so the live output would confirm a guess
+    // that the server echoes.
     let is_streamed = encoding.is_none() && !has_secrets(job);
     let broke_off = |e: reqwest::Error| format!("the answer broke off: {}", format_error_chain(&e.without_url()));
     while room > 0
@@ -303,7 +304,7 @@ async fn read_body(
     let text = output.redact(text);
     output.write_masked(&text).await;
     match problem {
-        // What was not read is missing at its end.
+        // If the body was cut off at the size limit, a decompression error is expected, and is ignored.
         Some(problem) if room > 0 => Err(format!("the answer cannot be decompressed: {problem}")),
         _ => Ok(text),
     }
@@ -325,10 +326,10 @@ impl Encoding {
         }
     }
 
-    /// Returns the beginning of the text, and what was wrong behind it.
+    /// Decompresses a body up to the size limit. Returns the bytes, and the error that stopped the decoder, if any.
     fn decode(self, body: &[u8]) -> (Vec<u8>, Option<io::Error>) {
         let decoder: Box<dyn Read + '_> = match (self, body.first()) {
-            // The answer to HEAD, for example.
+            // The body is empty, for example in the response to `HEAD`.
             (_, None) => Box::new(io::empty()),
             (Self::Gzip, _) => Box::new(MultiGzDecoder::new(body)),
             // The header of zlib begins with an 8 in the lower half of the byte. Some servers leave it out.

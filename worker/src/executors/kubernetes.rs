@@ -1,7 +1,7 @@
-//! `kubernetes`: runs a Job and follows it.
+//! `kubernetes`: runs a Job and waits for its end.
 //!
-//! The Job lives in the cluster, not on this worker. Its name says which try of which run it is, so a worker that takes over the run finds the
-//! Job of the one before, and nothing starts twice. So a worker that loses contact or is stopped leaves the Job alone, with either
+//! The Job lives in the cluster, not on this worker. Its name says which try of which run it is, so a worker that takes over the run finds
+//! the Job of the one before, and nothing starts twice. So a worker that loses contact or is stopped leaves the Job alone, with either
 //! delivery, and keeps no record of it.
 
 pub(super) mod api;
@@ -26,11 +26,11 @@ use std::time::Duration;
 use tokio::sync::{OnceCell, watch};
 use tokio::time::{Instant, sleep};
 
-/// Pause between two looks at a Job.
+/// How often to poll a Job.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
-/// When the API does not answer before the Job is known to exist. The next try follows the same Job.
+/// Delay of the run if the API does not respond while the Job is created. The next attempt reattaches to the Job if it exists.
 const API_TIMEOUT_RETRY_DELAY_MS: u64 = 10_000;
-/// How long the API is asked for a Job. Less than ended Jobs are kept, so that a late request cannot start one again.
+/// How long the creation of a Job is retried. Ended Jobs are kept for longer, so a late request cannot run a Job a second time.
 const CREATE_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often the API is asked for the pod of a Job that has ended. Without it, exit code and end of the output are not known.
 const POD_LOOKUP_TRIES: usize = 5;
@@ -40,9 +40,9 @@ const DELETE_TIMEOUT: Duration = Duration::from_secs(180);
 /// Why the pods of attempts have not started, by attempt.
 pub(crate) type PodWaitReasons = BTreeMap<AttemptToken, (RunId, String)>;
 
-/// How following a Job has ended.
+/// Why the wait for a Job has ended.
 enum JobEnd {
-    /// With this condition.
+    /// The Job has completed or failed, with this status condition.
     Ended(Value),
     Deleted,
     /// Its pod has not started in time, for this reason.
@@ -97,7 +97,7 @@ impl KubernetesExecutor {
         let ended = match followed {
             None => return self.handle_stop(job, &template, stop).await,
             Some(JobEnd::Deleted) => return Outcome::failure(format!("the Job {name} was deleted while it ran")),
-            // Otherwise it could still start, beside the next try.
+            // Delete the Job, or its pod could still start and run beside the next try.
             Some(JobEnd::Stuck(reason)) => return delete(&api, &name, Outcome::failure(reason)).await,
             Some(JobEnd::Ended(condition)) => condition,
         };
@@ -111,7 +111,7 @@ impl KubernetesExecutor {
     /// Returns the namespace of the Job, if the worker's owner allows it.
     async fn api_for_job_namespace(&self, template: &Value) -> Result<Api, String> {
         let named = template["metadata"]["namespace"].as_str().or(self.rules.sole_kubernetes_namespace());
-        // Without a permission, nothing is looked up.
+        // If the owner allows no namespace, do not even connect to Kubernetes.
         if self.rules.kubernetes.as_ref().is_some_and(|names| names.names().is_some_and(|names| names.is_empty())) {
             return Err("this worker runs no Jobs; start it with --kubernetes NAMESPACE".to_owned());
         }
@@ -133,7 +133,7 @@ impl KubernetesExecutor {
         let wanted = template::build_job(&cluster, job, template);
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
-            // A Job that is missing may have run and be deleted.
+            // An attempt that only reattaches must not create the Job: a missing Job may have run already and been deleted.
             let answer = match job.only_follows {
                 true => api.job(&name).await,
                 false => api.create(&wanted).await,
@@ -163,7 +163,7 @@ impl KubernetesExecutor {
             return Err(Outcome::failure(format!("there is another Job with the name {name}; delete it")));
         }
         if job.delivery == DeliveryGuarantee::AtMostOnce && found["spec"]["podReplacementPolicy"] != "Failed" {
-            // Whatever comes of it: without the field, a second pod could follow.
+            // Without `podReplacementPolicy`, Kubernetes could start a second pod. The run fails even if the deletion does.
             let _ = api.delete(&name).await;
             let reason = "this release of Kubernetes starts a deleted pod again, so it cannot run tasks at most once; use 1.29 or later";
             return Err(Outcome::failure(reason));
@@ -171,7 +171,7 @@ impl KubernetesExecutor {
         Ok((api, name))
     }
 
-    /// Obeys the order to end: deletes the Job, unless another worker will follow it.
+    /// Handles a stop request: deletes the Job, unless another worker will reattach to it.
     async fn handle_stop(&self, job: &Job, template: &Value, stop: &StopSignal) -> Outcome {
         if matches!(stop.cause(), Some(StopCause::ContactLost | StopCause::Leaving)) {
             return Outcome::stopped();
@@ -204,7 +204,7 @@ impl KubernetesExecutor {
             {
                 let wait = WaitReason::for_job(api, &found, pod.as_ref()).await;
                 self.report_wait_reason(job, wait.as_ref());
-                // Each kind of wait has its own time.
+                // Each reason to wait has its own timeout, so the clock restarts when the timeout changes.
                 let timeout = wait.as_ref().map(WaitReason::timeout);
                 since = since.filter(|(before, _)| Some(*before) == timeout);
                 if let Some((wait, timeout)) = wait.zip(timeout)
@@ -236,7 +236,7 @@ impl KubernetesExecutor {
 async fn delete(api: &Api, name: &str, outcome: Outcome) -> Outcome {
     let give_up = Instant::now() + DELETE_TIMEOUT;
     loop {
-        // Also until a request to create it, which may still be under way, has arrived.
+        // Repeat the deletion until the Job is missing, because a request to create it may still be in flight.
         let problem = match api.delete(name).await {
             Err(ApiError::Missing) => return outcome,
             Ok(()) => "its pods do not end".to_owned(),
@@ -271,11 +271,11 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
         return Outcome::success().with_code(code);
     }
     let is_late = [&end["reason"], &status["reason"]].iter().any(|reason| **reason == "DeadlineExceeded");
-    // Otherwise, it is a limit of the template.
+    // If the task has no time limit, the deadline came from the Job's template, and counts as an ordinary failure.
     if let Some(limit) = job.time_limit.filter(|_| is_late) {
         return Outcome::stopped_with_cause(StopCause::TimeLimit(limit)).with_code(code);
     }
-    // The pod says more than the Job, whose limit of retries is not the user's.
+    // Prefer the pod's reason. The Job usually reports only its backoff limit, which the user has not set.
     let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
     Outcome::failure(reason.unwrap_or_else(|| match end["reason"] == "BackoffLimitExceeded" {
         true => "its pod was deleted or evicted".to_owned(),

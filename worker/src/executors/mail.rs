@@ -1,6 +1,6 @@
 //! `mail`: one message, handed to the relay that the worker's node is set up with.
 //!
-//! What the relay answers decides: taken is success, a 5xx is a failure, a 4xx means later and uses up no try. When no answer comes the
+//! What the relay answers decides: taken is success, a 5xx is a failure, a 4xx means later and uses up no try. When no reply comes the
 //! mail may or may not be on its way; a further try sends it again under the same `Message-ID`, by which its receivers can tell.
 //!
 //! A relay answers for each recipient, and the others get the mail even if it refuses one. The run has then failed, or tries again
@@ -33,17 +33,17 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::io::AsyncReadExt;
 
-/// For the whole exchange with the relay, unless said otherwise: relays that look a message over take their time before they answer.
+/// Default timeout of the whole exchange with the relay. Relays that scan messages can be slow to reply.
 pub const TIMEOUT_DEFAULT: Duration = Duration::from_secs(60);
-/// After a temporary refusal. A relay that puts off unknown senders wants to see them again after some minutes.
+/// Delay after a temporary rejection. A relay that uses greylisting expects another try after some minutes.
 const SNOOZE_MS: u64 = 5 * 60 * 1000;
-/// For the relay's answer to the farewell, which changes nothing.
+/// Timeout of the reply to `QUIT`, which does not affect the outcome.
 const QUIT_TIMEOUT: Duration = Duration::from_secs(1);
-/// Reply code of a relay that ends the connection: it is no word about the recipient that it follows.
+/// Reply code with which a relay closes the connection. It does not mean that the current recipient was rejected.
 const SMTP_CLOSING_CODE: u16 = 421;
-/// Longer passwords are some other file.
+/// Maximum number of bytes that are read of the password file.
 const PASSWORD_BYTES_MAX: u64 = 4096;
-/// Larger files are no certificates of a few authorities.
+/// Maximum number of bytes that are read of the certificate file.
 const CA_BYTES_MAX: u64 = 1024 * 1024;
 
 /// How the connection to a relay is protected.
@@ -78,13 +78,13 @@ pub struct Relay {
 /// What mails are sent with.
 #[derive(Clone)]
 pub struct MailOptions {
-    /// Takes them; without one every mail fails.
+    /// The relay. Without one, every mail fails.
     pub relay: Option<Relay>,
-    /// Of tasks that name no sender.
+    /// Sender for tasks that name none.
     pub from: Option<String>,
-    /// For the whole exchange with the relay.
+    /// Timeout of the whole exchange with the relay.
     pub timeout: Duration,
-    /// Names the cluster, in letters and digits: the same run number in another cluster is another mail.
+    /// Returns the cluster's id. It is part of each `Message-ID`, because run numbers are unique only within a cluster.
     pub cluster: Arc<dyn Fn() -> String + Send + Sync>,
 }
 
@@ -140,10 +140,10 @@ impl MailExecutor {
     }
 
     /// Hands a mail to the relay under this `Message-ID`, for the recipients that are not among `delivered`, and adds to that list those
-    /// for whom the relay has taken it. Returns the relay's answer, as a number and for people.
+    /// for whom the relay has taken it. Returns the relay's reply, as a number and for people.
     ///
     /// # Errors
-    /// The outcome that an attempt has of it.
+    /// Not all recipients got the mail. The error is the outcome for the attempt.
     pub async fn deliver(
         &self,
         mail: &Action,
@@ -188,7 +188,7 @@ impl MailExecutor {
             .date(SystemTime::UNIX_EPOCH + Duration::from_millis(since_epoch))
             .from(mailbox(from)?)
             .subject(subject.as_str())
-            // Keeps answering machines from answering.
+            // This header suppresses automatic replies, such as out-of-office notices.
             .raw_header(HeaderValue::new(HeaderName::new_from_ascii_str("Auto-Submitted"), "auto-generated".to_owned()))
             .header(ContentType::TEXT_PLAIN);
         for address in to {
@@ -216,7 +216,8 @@ impl DeliveredRecipients {
         serde_json::from_slice(result).unwrap_or_else(|_| Self::default()).delivered
     }
 
-    /// Addresses for which there is no room are left out, and get the mail again: a hundred of 160 bytes fit.
+    /// Encodes the list as a run's result. Addresses beyond the size limit are dropped, and get the mail again. About a hundred long ones
+    /// fit.
     fn encode(mut self) -> Vec<u8> {
         while !self.delivered.is_empty() {
             match serde_json::to_vec(&self) {
@@ -228,7 +229,7 @@ impl DeliveredRecipients {
     }
 }
 
-/// The same for all attempts of what `name` names, another in every other cluster.
+/// Returns a `Message-ID` that is the same for each try to send the mail `name`, and differs between clusters.
 pub fn message_id(name: &str, cluster: &str) -> String {
     let cluster = if cluster.is_empty() { "cluster" } else { cluster };
     format!("<{name}@{cluster}.sched.invalid>")
@@ -305,8 +306,8 @@ async fn read_password(file: &Path) -> std::io::Result<String> {
     Ok(text.trim_end_matches(['\r', '\n']).to_owned())
 }
 
-/// Hands a mail over for all recipients that lack it and that the relay accepts, and adds these to `delivered`. Returns the relay's answer,
-/// unless it accepts no recipient, and whom it refuses.
+/// Sends a mail to the recipients that are not in `delivered`, and adds the accepted ones to that list. Returns the relay's reply (`None`
+/// if it accepted nobody) and the rejected recipients.
 async fn send_message(
     connection: &mut AsyncSmtpConnection,
     envelope: &Envelope,

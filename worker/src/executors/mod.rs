@@ -1,4 +1,7 @@
-//! How a run is run: one executor per kind of action.
+//! The executors: one for each kind of action, such as a command, a container or an HTTP request.
+//!
+//! An executor runs its action, writes the output, obeys a stop signal, and returns an [`Outcome`]. It knows nothing of the journal or the
+//! leader, and the cluster decides whether a failed run is retried.
 
 mod command;
 mod container;
@@ -41,7 +44,7 @@ const NOT_STARTED_SNOOZE_MS: u64 = 1_000;
 /// How an execution ended.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Outcome {
-    /// What the executor answers; absent when it ended because it was told to.
+    /// The executor's verdict. `None` if the execution was stopped.
     pub verdict: Option<Verdict>,
     /// Exit code of a command, status of an HTTP exchange, answer of a mail relay.
     pub exit_code: Option<i32>,
@@ -83,7 +86,7 @@ impl Outcome {
         Self::new(Verdict::Lost { reason: reason.into() })
     }
 
-    /// The same, and no other worker can find it out.
+    /// It is unknown how the execution ended, and no other worker can find out.
     pub fn permanently_unknown(reason: impl Into<String>) -> Self {
         Self::new(Verdict::Unknown { reason: reason.into() })
     }
@@ -112,14 +115,14 @@ impl Outcome {
         Self { cause: Some(cause), ..Self::stopped() }
     }
 
-    /// The same with an exit code.
+    /// Sets the exit code.
     #[must_use]
     pub fn with_code(self, code: impl Into<Option<i32>>) -> Self {
         Self { exit_code: code.into(), ..self }
     }
 }
 
-/// Runs actions of one kind.
+/// Runs actions.
 ///
 /// An executor ends soon after `stop` reaches *terminate* and at once after *kill*, and nothing of what it started is left when it
 /// returns, unless the outcome is detached. Dropping the future has the effect of the worker's death.

@@ -1,4 +1,4 @@
-//! Why a program could not be started, in words that say what to change: the system's own name the wrong thing.
+//! Explains why a program could not be started. The system's own errors often mislead: "not found" can mean a missing interpreter.
 
 use super::Outcome;
 use rustix::fs::OFlags;
@@ -11,11 +11,11 @@ use std::os::fd::AsRawFd;
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 
-/// When this machine has no process, memory, file handle or disk space left for a start.
+/// Delay of a run for which this machine has no process, memory, file handle or disk space left.
 const NO_RESOURCES_DELAY_MS: u64 = 5_000;
-/// When nothing was tried, because the lease was too old by then, or one request after the other was lost.
+/// Delay of a run whose start was never tried, because the lease was too old or all start requests were lost.
 const NOT_TRIED_RETRY_DELAY_MS: u64 = 1_000;
-/// The first line of a script is read so far, as the kernel does.
+/// Maximum length of a script's `#!` line, as in the kernel.
 const FIRST_LINE_BYTES_MAX: u64 = 255;
 
 /// Where a program was to start.
@@ -30,7 +30,7 @@ pub(super) struct StartPlace<'a> {
 pub(super) fn outcome_from_start_error(program: &str, error: &io::Error) -> Outcome {
     let passing = [Errno::AGAIN, Errno::NOMEM, Errno::MFILE, Errno::NFILE, Errno::TXTBSY, Errno::NOSPC, Errno::DQUOT];
     match Errno::from_io_error(error) {
-        // Its supervisor's word. Nothing was tried that could have failed.
+        // The supervisor reports this error if the lease was too old for a start. The program is not at fault.
         Some(Errno::TIME) => {
             let reason = format!("{program:?} was not started: the last heartbeat was acknowledged too long before");
             Outcome::snooze(NOT_TRIED_RETRY_DELAY_MS, reason)
@@ -59,7 +59,7 @@ pub(super) fn explain_start_error(
     errno: Errno,
 ) -> Option<String> {
     let file = find_program(program, dir, path);
-    // A folder of `PATH` that is closed to the task's user makes the system say so of any program that it does not find.
+    // If the user may not enter a folder of `PATH`, the system reports "permission denied" for any missing program.
     let errno = match (errno, &file) {
         (Errno::ACCESS, None) if !program.contains('/') => Errno::NOENT,
         _ => errno,
@@ -106,20 +106,19 @@ fn open_regular(path: &Path) -> io::Result<File> {
     if !place.metadata()?.is_file() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    // The same file, whatever has its name by now. Its owner could also hold a lease on it, for which others wait.
+    // Reopen the checked file through its descriptor, since the path may have changed. `NONBLOCK` avoids waiting for a file lease.
     let same = format!("/proc/self/fd/{}", place.as_raw_fd());
     open(OFlags::NONBLOCK, Path::new(&same))
 }
 
-/// Says that the first line of a script ends as on Windows. An interpreter with arguments, as in `#!/usr/bin/env bash`, starts even so, and
-/// fails because of the last one.
+/// Returns a hint if a script's `#!` line ends with CRLF. With `#!/usr/bin/env bash`, `env` starts, and then fails to find `bash\r`.
 pub(super) fn crlf_shebang_hint(program: &str, place: StartPlace<'_>) -> Option<String> {
     let line = read_shebang(&find_program(program, place.dir, place.path)?)?;
     let line = line.strip_suffix('\r')?;
     Some(format!("the first line of {program:?}, #!{line}, ends as on Windows; sed -i 's/\\r$//' removes such ends"))
 }
 
-/// The file is there, so what is missing is what runs it.
+/// Explains "not found" for a program that exists: its interpreter or loader is missing.
 fn describe_missing_interpreter(program: &str, file: &Path) -> String {
     let Some(named) = read_shebang(file) else {
         return format!(

@@ -1,5 +1,5 @@
-//! A process without a [supervisor](crate::supervisor_client), for workers inside tests. It leads a group of its own, and what leaves that group gets
-//! away.
+//! A process without a [supervisor](sched_supervisor), for workers inside tests. It leads its own process group. Descendants that leave the
+//! group are not killed.
 
 use rustix::process::{Pid, PidfdFlags, Signal, kill_process_group, pidfd_open};
 use std::io;
@@ -22,15 +22,15 @@ pub(super) struct ProcessGroup {
 }
 
 impl ProcessGroup {
-    /// Starts it; its birth gives it a group of its own.
+    /// Starts the process. `command` must put it into a process group of its own.
     ///
     /// # Errors
-    /// As the system says.
+    /// The system could not start the process.
     pub(super) fn spawn(command: &mut Command) -> io::Result<Self> {
         let mut child = command.kill_on_drop(true).spawn()?;
         let pid = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         let Some(group) = pid else {
-            // Without a number it cannot be killed as a group; it has not been waited for, so this does not happen.
+            // Unreachable in practice: a child keeps its id until it is reaped.
             let _ = child.start_kill();
             return Err(io::Error::other("the new process has no number"));
         };
@@ -44,7 +44,7 @@ impl ProcessGroup {
         Ok(Self { child, group, ended: ended.ok(), reaped: false })
     }
 
-    /// Waits until the process has ended. Forgetting the wait loses nothing.
+    /// Waits until the process has ended. Cancel-safe.
     pub(super) async fn wait_for_exit(&mut self) {
         match &self.ended {
             Some(fd) => {
@@ -96,7 +96,7 @@ fn watch_readable(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
 }
 
 impl Drop for ProcessGroup {
-    /// On every path on which the run was given up half-way; the runtime then reaps the process.
+    /// Kills the group if the run was abandoned. The runtime then reaps the process.
     fn drop(&mut self) {
         self.signal(Signal::KILL);
     }

@@ -1,4 +1,4 @@
-//! Logs that are read again from their beginning: what is written already is skipped.
+//! Copies the log of a container or pod to an attempt's output. A reconnect reads the log from its start, so known bytes are skipped.
 
 use crate::output::OutputWriter;
 use tokio::sync::mpsc::{self, Sender};
@@ -11,8 +11,8 @@ pub(super) const OUTPUT_STREAM_COUNT: usize = 2;
 pub(super) struct WrittenOffsets([u64; OUTPUT_STREAM_COUNT]);
 
 impl WrittenOffsets {
-    /// Returns the part that was not written before. `seen` is how much of each stream this reading had so far. If the beginning of the log was
-    /// deleted meanwhile, that can be less than there is.
+    /// Returns the bytes of `part` that were not written before. `seen` counts the bytes of each stream that the current read has passed.
+    /// If the start of the log was deleted meanwhile, some new bytes are skipped too.
     pub(super) fn skip_written<'a>(
         &mut self,
         stream: usize,

@@ -1,4 +1,4 @@
-//! The journal's file: made, read, added to, written anew.
+//! Creates, reads, appends to and compacts the journal's file.
 
 use super::record::{BLOCK_BYTES, Block, FileHeader, estimate_record_bytes, extend_chain, read};
 use super::state::JournalState;
@@ -15,13 +15,13 @@ const REWRITE_THRESHOLD_BYTES: u64 = 8 * 1024 * 1024;
 const FILE_NAME: &str = "journal";
 const TEMP_FILE_NAME: &str = "journal.new";
 
-/// See the module.
+/// The open journal file, and the state that its records describe.
 pub(super) struct JournalFile {
     dir: PathBuf,
     sync: SyncFn,
     file: File,
     bytes: u64,
-    /// When it is written anew.
+    /// File size above which the file is rewritten.
     rewrite_at: u64,
     pub(super) journal: u128,
     pub(super) position: JournalPosition,
@@ -85,12 +85,12 @@ impl JournalFile {
         })
     }
 
-    /// Returns what the leader is told about it.
+    /// Returns the journal's id, position and openings, which the worker sends to the leader.
     pub(super) fn state(&self) -> JournalInfo {
         JournalInfo { id: self.journal, position: Some(self.position), openings: self.book.openings.clone() }
     }
 
-    /// Begins a journal of another worker in place of this one, which is kept under another name.
+    /// Archives this journal and starts an empty one with a new id, so that the worker joins as a new worker.
     pub(super) fn replace_with_new_journal(&mut self) -> io::Result<()> {
         archive_refused_journal(&self.dir)?;
         *self = Self::create(&self.dir, self.sync.clone())?;
@@ -116,7 +116,7 @@ impl JournalFile {
         Ok(marks)
     }
 
-    /// Writes the file anew, without what is recorded. The chain goes on where it is.
+    /// Compacts the file by dropping the records of attempts that the leader has recorded. The journal's position stays the same.
     pub(super) fn rewrite(&mut self) -> io::Result<()> {
         let (file, bytes) = write_new(&self.dir, &self.sync, self.journal, self.position, &self.book)?;
         self.file = file;
@@ -148,7 +148,7 @@ fn write_new(
         length: position.length,
         head: position.head,
         forgotten: book.forgotten,
-        // 10,000 attempts at most, so far fewer blocks.
+        // Cannot overflow: the journal holds at most 10,000 attempts, and a block holds many of them.
         carried: u32::try_from(carried.len()).unwrap_or(u32::MAX),
     });
     let mut bytes = 0;
@@ -162,7 +162,7 @@ fn write_new(
     Ok((file, bytes))
 }
 
-/// Keeps a file that is no longer used, for an investigation, and only the newest of them.
+/// Renames a journal that is no longer used, so that an operator can inspect it. This replaces the previously archived one.
 fn archive_refused_journal(dir: &Path) -> io::Result<()> {
     fs::rename(dir.join(FILE_NAME), dir.join("journal.refused"))
 }

@@ -35,7 +35,7 @@ pub(crate) type SyncFn = Arc<dyn Fn(&File) -> io::Result<()> + Send + std::marke
 /// How long records without a waiting caller may wait for others to share a sync with.
 const SYNC_BATCH_DELAY: Duration = Duration::from_secs(1);
 const LOCK_FILE: &str = "journal.lock";
-/// For another process to let go of the journal: one that is being stopped.
+/// How long to wait for the journal's lock, which a stopping worker may still hold.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why there is no journal.
@@ -93,15 +93,15 @@ impl Default for JournalOptions {
 pub(crate) struct Journal {
     writer: Writer,
     events: mpsc::UnboundedReceiver<Event>,
-    /// As of the last event.
+    /// The journal's id, position and openings, as of the last event.
     state: sched_engine::JournalInfo,
     failed: Option<String>,
-    /// Held as long as this is.
+    /// Keeps other processes from opening the journal.
     _lock: File,
 }
 
 impl Journal {
-    /// Opens the journal of a folder, or begins one. `at` is the end of attempts that ended unseen.
+    /// Opens the journal of a folder, or begins one. `at` becomes the end time of attempts that were lost in the restart.
     ///
     /// # Errors
     /// It is in use, damaged, or cannot be written.
@@ -114,7 +114,7 @@ impl Journal {
         let mut file = JournalFile::open(dir, options.sync)?;
         let recovered = file.book.to_recovered_state(at);
         let io = |source| JournalError::Io { path: dir.to_owned(), source };
-        // Also shows whether it can be written.
+        // This first record also proves that the journal is writable.
         let number = rand::random();
         file.append(vec![Record::Opening { number }]).map_err(io)?;
         let (tx, events) = mpsc::unbounded_channel();
@@ -124,7 +124,7 @@ impl Journal {
         Ok((journal, recovered))
     }
 
-    /// Returns what the leader is told about it.
+    /// Returns the journal's id, position and openings, which the worker sends to the leader.
     pub(crate) fn state(&self) -> &sched_engine::JournalInfo {
         &self.state
     }
@@ -136,7 +136,7 @@ impl Journal {
 
     /// Hands a record to the thread that writes.
     pub(crate) fn write(&self, record: Record) {
-        // The next Hello needs the opening.
+        // An `Opening` is urgent too, because the next Hello must contain its number.
         let is_awaited = record.awaited_record().is_some() || matches!(record, Record::Opening { .. });
         self.write_within(record, if is_awaited { Duration::ZERO } else { SYNC_BATCH_DELAY });
     }
@@ -146,7 +146,7 @@ impl Journal {
         self.writer.submit(WriterCommand::Write(record), max_delay);
     }
 
-    /// A session was opened under the newest number. The next opening gets another one.
+    /// Records that the leader has accepted the newest opening number, and draws a new number for the next session.
     pub(crate) fn on_session_opened(&self) {
         let Some(number) = self.state.openings.last().copied() else {
             return;
@@ -163,7 +163,7 @@ impl Journal {
     /// Waits for the next event. Cancel-safe.
     pub(crate) async fn next_event(&mut self) -> Event {
         let Some(event) = self.events.recv().await else {
-            // The thread has ended. It said why before.
+            // The writer thread has ended, and has already reported why.
             return std::future::pending().await;
         };
         self.apply_event(&event);
@@ -178,7 +178,7 @@ impl Journal {
         }
     }
 
-    /// Writes what waits, and releases the file.
+    /// Writes the queued records, and closes the file.
     pub(crate) fn close(&mut self) {
         self.writer.close();
     }

@@ -20,7 +20,7 @@ const MAGIC: [u8; 4] = *b"SJN2";
 const HEADER_BYTES: usize = 12;
 /// About how large a block gets: a result has up to 16 KiB of output.
 pub(super) const BLOCK_BYTES: usize = 1024 * 1024;
-/// No block is larger: it ends with the first record that fills it.
+/// Upper limit of a block's size. A block exceeds [`BLOCK_BYTES`] by at most one record.
 const BLOCK_BYTES_MAX: usize = 2 * BLOCK_BYTES;
 
 /// Returns the approximate size of a record in bytes.
@@ -32,14 +32,14 @@ pub(super) fn estimate_record_bytes(record: &Record) -> usize {
     }
 }
 
-/// What one sync makes durable.
+/// The unit of writing: each appended block is followed by one sync.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) enum Block {
-    /// The first of a file.
+    /// The first block of a file.
     Head(FileHeader),
-    /// What a file takes over from the one before it; not counted again.
+    /// Records that a rewrite has copied from the previous file. They do not advance the journal's position.
     Carried(Vec<Record>),
-    /// New records, after those that the chain had then.
+    /// New records, with the length and hash of the chain before them.
     Records { length: u64, head: [u8; 16], records: Vec<Record> },
 }
 
@@ -47,14 +47,14 @@ pub(super) enum Block {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub(super) struct FileHeader {
     pub(super) journal: u128,
-    /// Of the file itself: a copy has another one.
+    /// Inode of the file. A copy has another inode, and is detected by that.
     pub(super) inode: u64,
-    /// Where the chain stood.
+    /// Length of the chain of records when the file was created. `head` is its hash.
     pub(super) length: u64,
     pub(super) head: [u8; 16],
-    /// The highest attempt that was recorded and is no longer remembered one by one.
+    /// The highest token among the recorded attempts that the journal has dropped.
     pub(super) forgotten: Option<AttemptToken>,
-    /// How many blocks of what is carried over follow.
+    /// Number of [`Block::Carried`] blocks that follow the header.
     pub(super) carried: u32,
 }
 
@@ -107,7 +107,7 @@ pub(super) struct Contents {
     pub(super) carried: Vec<Record>,
     pub(super) records: Vec<Record>,
     pub(super) position: JournalPosition,
-    /// Where the file ends; behind it lies what a loss of power left of a block that was not acknowledged.
+    /// Offset after the last valid block. Any bytes behind it are a torn block, which was never acknowledged.
     pub(super) end: u64,
 }
 
@@ -118,7 +118,7 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
         offset: offset as u64,
         problem: problem.to_owned(),
     };
-    // Complete since before the file got its name, as is what follows up to the last carried block.
+    // The header and the carried blocks were synced before the file got its name, so they cannot be torn.
     let (head, mut at) = match Block::decode(bytes) {
         Ok((Block::Head(head), size)) => (head, size),
         Ok(_) => return Err(damaged(0, "the first block is not the head of a file")),
@@ -151,7 +151,7 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
                 at += size;
             }
             Ok(_) => return Err(damaged(at, "a block of another kind where records are expected")),
-            // Nothing is written after a block that is not on disk.
+            // Only the last block can be torn, because each block is synced before the next is written.
             Err(_) if is_torn(rest) => break,
             Err(problem) => return Err(damaged(at, &format!("a block {problem}, and others follow it"))),
         }
@@ -159,7 +159,7 @@ pub(super) fn read(path: &Path, bytes: &[u8]) -> Result<Contents, JournalError> 
     Ok(Contents { head, carried, records: all, position, end: at as u64 })
 }
 
-/// Whether bytes that do not begin with a block can be what is left of one: no block follows in them, and they are no more than one.
+/// Whether invalid bytes can be a torn last block: they are no longer than one block, and contain no valid block.
 fn is_torn(rest: &[u8]) -> bool {
     if rest.len() > HEADER_BYTES + BLOCK_BYTES_MAX {
         return false;

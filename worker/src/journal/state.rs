@@ -1,28 +1,28 @@
-//! What the records of a journal amount to.
+//! The state that results from applying all records of a journal.
 
 use sched_core::limits::SESSION_OPENINGS_MAX;
 use sched_core::{AttemptToken, Timestamp};
 use sched_engine::{Record, RecoveredState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Recorded attempts that are remembered one by one across files; what lies below the others cannot be told from new any more.
+/// Maximum number of recorded attempts whose tokens are kept. Beyond it, the lowest tokens are dropped.
 const COMPLETED_TOKENS_MAX: usize = 4096;
 
-/// The attempts that are not recorded, each with its last record, and what is known of the others.
+/// The attempts that a journal knows. An attempt is *recorded* once the leader has committed its end.
 #[derive(Debug, Default)]
 pub struct JournalState {
     /// Attempts that are not recorded.
     pub open: BTreeMap<AttemptToken, Record>,
     /// Attempts that are recorded.
     pub settled: BTreeSet<AttemptToken>,
-    /// The highest attempt that was recorded and is no longer among them.
+    /// The highest token that was dropped from `settled`.
     pub forgotten: Option<AttemptToken>,
-    /// Numbers of openings: the last that was answered, and those after it.
+    /// The random numbers of session openings: the last one that a leader has accepted, and all later ones.
     pub openings: Vec<u64>,
 }
 
 impl JournalState {
-    /// Takes a record.
+    /// Updates the state with a record.
     pub fn apply(&mut self, record: &Record) {
         match record {
             Record::Started { token, .. } | Record::Ended { token, .. } | Record::Refused { token, .. } => {
@@ -60,7 +60,7 @@ impl JournalState {
         }
     }
 
-    /// Returns what the next file takes over.
+    /// Returns the records that a rewritten file needs to restore this state.
     pub(super) fn records_to_carry_over(&self) -> impl Iterator<Item = Record> + '_ {
         let settled = self.settled.iter().map(|token| Record::Recorded { token: *token });
         let openings = self.openings.iter().map(|number| Record::Opening { number: *number });

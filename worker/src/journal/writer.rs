@@ -1,4 +1,4 @@
-//! The thread that owns the file: takes whatever waits, makes it durable, says so.
+//! The thread that writes the journal. It takes all queued records, syncs them together, and reports that they are durable.
 
 use super::file::JournalFile;
 use parking_lot::{Condvar, Mutex};
@@ -17,7 +17,7 @@ pub(super) enum WriterCommand {
 
 #[derive(Default)]
 struct State {
-    /// Bounded by what the worker may hold: each attempt has at most a few records here.
+    /// Queued commands. Their number is bounded, because each held attempt has only a few records.
     orders: Vec<WriterCommand>,
     /// When the orders are carried out, if there are any.
     due: Option<Instant>,
@@ -30,17 +30,17 @@ pub(super) struct Queue {
     wake: Condvar,
 }
 
-/// Where orders are given.
+/// The handle through which commands reach the journal's file.
 pub(super) enum Writer {
     Thread {
         queue: Arc<Queue>,
         thread: Option<JoinHandle<()>>,
     },
-    /// Carried out by the thread that gives them.
+    /// For tests: commands are executed on the caller's thread.
     Inline(Mutex<Option<Box<FileWriter>>>),
 }
 
-/// Carries orders out until the first error.
+/// Executes commands on the file until the first error.
 pub(super) struct FileWriter {
     file: Option<JournalFile>,
     events: UnboundedSender<Event>,
@@ -62,7 +62,7 @@ impl Writer {
         Ok(Writer::Thread { queue, thread: Some(thread) })
     }
 
-    /// Has an order carried out after `max_delay` at the latest.
+    /// Queues a command, which is executed within `max_delay`.
     pub(super) fn submit(&self, order: WriterCommand, max_delay: Duration) {
         match self {
             Writer::Thread { queue, .. } => {
@@ -83,7 +83,7 @@ impl Writer {
         }
     }
 
-    /// Carries out what waits, and ends the thread.
+    /// Executes the queued commands, and ends the thread.
     pub(super) fn close(&mut self) {
         match self {
             Writer::Thread { queue, thread } => {
@@ -175,7 +175,7 @@ impl FileWriter {
     }
 
     fn notify(&self, event: Event) {
-        // A worker that has ended acts on nothing any more.
+        // Sending fails only if the worker has ended, and then nobody needs the event.
         let _ = self.events.send(event);
     }
 }

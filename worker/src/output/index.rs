@@ -1,4 +1,4 @@
-//! What output of ended attempts there is, so that the oldest can go and nothing is searched for on disk.
+//! An index of the stored output of ended attempts. With it, reading and pruning need not search the disk.
 
 use super::{OutputId, OutputLimits};
 use sched_core::{RunId, TaskId, Timestamp};
@@ -16,7 +16,7 @@ pub(super) struct Index {
     bytes: u64,
 }
 
-/// One of them.
+/// End time and size of one attempt's output.
 #[derive(Clone, Copy, Debug)]
 struct IndexEntry {
     ended: Timestamp,
@@ -24,7 +24,7 @@ struct IndexEntry {
 }
 
 impl Index {
-    /// Adds what ended then; an earlier entry of the same name is replaced.
+    /// Adds the output of an ended attempt, and replaces an earlier entry with the same id.
     pub(super) fn insert(&mut self, id: OutputId, bytes: u64, ended: Timestamp) {
         self.remove(id);
         self.by_id.insert(id, IndexEntry { ended, bytes });
@@ -32,7 +32,7 @@ impl Index {
         self.bytes += bytes;
     }
 
-    /// Forgets one.
+    /// Removes an entry, if it exists.
     pub(super) fn remove(&mut self, id: OutputId) {
         if let Some(kept) = self.by_id.remove(&id) {
             self.by_age.remove(&(kept.ended, id));
@@ -51,7 +51,7 @@ impl Index {
         self.by_id.range(range).next_back().map(|(id, _)| *id)
     }
 
-    /// Takes out what is over the limits, oldest first, at most `max` of them. The caller deletes the files.
+    /// Removes and returns up to `max` of the oldest entries while a limit is exceeded. The caller deletes their files.
     pub(super) fn remove_entries_over_limits(
         &mut self,
         limits: &OutputLimits,
@@ -71,7 +71,7 @@ impl Index {
         excess
     }
 
-    /// Returns how long until the oldest is too old.
+    /// Returns the time until the oldest output reaches the age limit.
     pub(super) fn time_to_next_expiry(&self, limits: &OutputLimits, now: Timestamp) -> Option<Duration> {
         let (ended, _) = self.by_age.first()?;
         Some(limits.age_max.saturating_sub(age(*ended, now)))
@@ -83,7 +83,7 @@ impl Index {
     }
 }
 
-/// Reads what is on disk from an earlier life of the worker. Names that are not ours are left alone; what cannot be read is skipped.
+/// Lists the output that was written before the worker's restart. Unknown and unreadable files are skipped.
 pub(super) fn scan(root: &Path) -> io::Result<Vec<(OutputId, u64, Timestamp)>> {
     let mut found = Vec::new();
     for task_dir in entries(root)? {

@@ -16,9 +16,9 @@ use tokio::io::AsyncWriteExt;
 pub(super) const MARK_DISTANCE_BYTES: u64 = 64 * 1024;
 /// Precision of times.
 const MARK_DISTANCE_MS: u64 = 1000;
-/// Marks with a time for each file: 1.5 MiB, or a line every second for 18 hours. Later lines of that file have no time.
+/// Maximum number of marks with a time in one file: 1.5 MiB, or a line every second for 18 hours. Later lines have no time.
 const TIMED_MARKS_MAX: u32 = 65_536;
-/// Times in one chunk, so that they add less than 100 KiB to a message.
+/// Maximum number of times in one chunk, so that they add less than 100 KiB to a message.
 const CHUNK_TIMES_MAX: usize = 4096;
 const MARK_BYTES: u64 = 24;
 

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! output/<task>/<run>.<attempt>.log           the first half of what an attempt may keep
-//! output/<task>/<run>.<attempt>.more/<start>  later pieces, each named by the offset it begins at; the two newest are kept
+//! output/<task>/<run>.<attempt>.more/<start>  later files, each named by the offset it begins at; the two newest are kept
 //! output/<task>/<run>.<attempt>.marks/<start> line numbers and times of each of these files
 //! ```
 //!
@@ -31,13 +31,13 @@ use sched_core::RunId;
 /// How much output a worker keeps.
 #[derive(Clone, Debug)]
 pub struct OutputLimits {
-    /// Of one attempt, in bytes. More is cut out of the middle.
+    /// Maximum size of one attempt's output, in bytes. Longer output loses its middle.
     pub attempt_bytes_max: u64,
-    /// Of all ended attempts, in bytes.
+    /// Maximum total size of the output of ended attempts, in bytes.
     pub total_bytes_max: u64,
-    /// Ended attempts with output: bounds the memory of the index and the size of directories.
+    /// Maximum number of ended attempts whose output is kept. It bounds the index and the size of folders.
     pub attempts_max: usize,
-    /// Older output goes.
+    /// Age at which output is deleted.
     pub age_max: Duration,
 }
 
@@ -53,12 +53,12 @@ impl Default for OutputLimits {
 }
 
 impl OutputLimits {
-    /// The first part, kept whole.
+    /// Returns the size of an attempt's first file, which is always kept.
     fn first_file_bytes(&self) -> u64 {
         (self.attempt_bytes_max / 2).max(1)
     }
 
-    /// A later piece; two are kept.
+    /// Returns the size of each later file. Only the newest two are kept.
     fn rotated_file_bytes(&self) -> u64 {
         (self.attempt_bytes_max / 4).max(1)
     }

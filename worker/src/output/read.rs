@@ -1,4 +1,4 @@
-//! Reads a piece of an attempt's output, from the files.
+//! Reads a chunk of an attempt's output, from the files.
 
 use super::{OutputId, marks};
 use sched_proto::worker::OutputChunk;
@@ -6,10 +6,10 @@ use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
 use std::path::{Path, PathBuf};
 
-/// Why there is no piece.
+/// Why output could not be read.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Never run here, nothing written, or pruned.
+    /// The attempt did not run here or wrote nothing, or its output was pruned.
     #[error("this worker has no such output")]
     NotFound,
     /// The files cannot be read.
@@ -39,7 +39,7 @@ fn list_output_files(root: &Path, id: OutputId) -> io::Result<Vec<(u64, PathBuf)
 /// Reads up to `limit` bytes from `offset`, not past `len` (of an attempt under way) and not across a gap. `None` means that nothing
 /// is left from there on.
 ///
-/// A piece that is dropped while it is read is no error: reading goes on after it.
+/// A file that is rotated away meanwhile is skipped.
 pub(super) fn read(
     root: &Path,
     id: OutputId,
@@ -61,7 +61,7 @@ pub(super) fn read(
         let from = offset.max(start);
         let take = (end - from).min(limit as u64);
         file.seek(SeekFrom::Start(from - start))?;
-        // Bounded by `limit`, which the caller bounds.
+        // The allocation is at most `limit`, which the caller keeps small.
         let mut data = Vec::with_capacity(usize::try_from(take).unwrap_or(0));
         // Output without its marks is still worth reading.
         let (line, times) =
@@ -89,11 +89,11 @@ pub(super) fn delete(root: &Path, id: OutputId) -> io::Result<()> {
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(()),
         other => other,
     };
-    // The head last: what has no head is not found again by the next start.
+    // Delete the first file last: after a restart, the other files are found only through it.
     absent_is_fine(std::fs::remove_dir_all(id.rotated_files_dir(root)))?;
     absent_is_fine(std::fs::remove_dir_all(id.marks_dir(root)))?;
     absent_is_fine(std::fs::remove_file(id.head_path(root)))?;
-    // Fails while others are in it, as it should.
+    // This fails, as intended, while the folder has the output of other attempts.
     let _ = std::fs::remove_dir(id.task_dir(root));
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! All output of a worker: what is being written, what is kept, what has to go.
+//! The store of a worker's output: tracks running attempts, serves reads, and prunes old files.
 
 use super::index::{Index, scan};
 use super::read::{self, ReadError};
@@ -16,13 +16,13 @@ use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
-/// Most bytes of one piece.
+/// Maximum size of a chunk.
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// Longest wait for more output.
 const WAIT_MAX: Duration = Duration::from_secs(30);
-/// Files deleted in one round, between which the lock is free.
+/// Maximum number of attempts that are pruned at a time, so that the lock is held only briefly.
 const PRUNE_BATCH_FILES: usize = 256;
-/// Between looks at the age of the oldest output, at least and at most.
+/// Shortest and longest time between two checks for expired output.
 const PRUNE_INTERVAL_RANGE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(3600));
 
 /// All output of a worker.
@@ -33,9 +33,9 @@ pub struct OutputStore {
     /// Never held across an await.
     state: Mutex<State>,
     pub(super) clock: WorkerClock,
-    /// What is kept has grown, or the store is gone.
+    /// Wakes the pruner when output is added or the store is dropped.
     grown: Arc<Notify>,
-    /// The files of an earlier life are in the index.
+    /// Becomes true when the files from before the worker's restart are in the index.
     scanned: watch::Sender<bool>,
 }
 
@@ -43,12 +43,12 @@ pub struct OutputStore {
 struct State {
     live: BTreeMap<OutputId, watch::Receiver<Progress>>,
     kept: Index,
-    /// Keep readers waiting for attempts that continue without this worker.
+    /// Progress senders of detached attempts. They are kept so that readers do not take these attempts for ended.
     detached: Vec<watch::Sender<Progress>>,
 }
 
 impl OutputStore {
-    /// Opens the folder, creating it if need be. Must be called within a runtime: files of an earlier life are found, and the oldest
+    /// Opens the folder, creating it if need be. Must be called within a runtime: existing files are found, and the oldest
     /// deleted, in the background for as long as the store lives.
     ///
     /// # Errors
@@ -113,11 +113,11 @@ impl OutputStore {
         let root = self.root.clone();
         let read = spawn_blocking(move || read::read(&root, id, offset, limit, len)).await;
         let found = read.map_err(io::Error::other)??;
-        // Nothing is kept of a silent attempt, so another program has deleted the files.
+        // The index lists only attempts with output. If there is none, another program has deleted the files.
         if found.is_none() && is_kept && offset == 0 {
             return Err(ReadError::NotFound);
         }
-        // Without anything: not yet written, or nothing left.
+        // There is no data at this offset, or none yet: return an empty chunk.
         let found = found.unwrap_or(OutputChunk { offset, end: true, ..OutputChunk::default() });
         Ok(OutputChunk {
             attempt_number: id.attempt,
@@ -139,7 +139,7 @@ impl OutputStore {
         (live.is_some() || state.kept.contains(id)).then_some((id, live))
     }
 
-    /// Adds what an earlier life left. What has begun anew meanwhile is newer.
+    /// Adds the output from before the worker's restart to the index, except for attempts that have been written again since.
     fn index_existing_output(&self, found: Vec<(OutputId, u64, Timestamp)>) {
         let mut state = self.state.lock();
         for (id, bytes, ended) in found {
@@ -212,7 +212,7 @@ async fn run_pruner(weak: Weak<OutputStore>) {
         }
         store.scanned.send_replace(true);
     }
-    // Between rounds nothing keeps the store alive.
+    // Hold only a weak reference while waiting, so that the store can be dropped.
     while let Some(store) = weak.upgrade() {
         store.prune().await;
         let wait = store.time_to_next_prune();
@@ -227,6 +227,6 @@ async fn run_pruner(weak: Weak<OutputStore>) {
 pub(super) struct Progress {
     /// Bytes that can be read from the files, dropped ones included.
     pub(super) len: u64,
-    /// Nothing follows.
+    /// Whether the output is complete.
     pub(super) ended: bool,
 }

@@ -22,9 +22,9 @@ pub struct OutputWriter {
     file: Option<(File, u64)>,
     /// Bytes written in all.
     len: u64,
-    /// Bytes of them still on disk.
+    /// Bytes that are still on disk.
     kept: u64,
-    /// Starts of the pieces after the head that are still there, with their sizes.
+    /// Offset and size of each rotated file that is still on disk.
     rotated_files: VecDeque<(u64, u64)>,
     /// The marks of the open file.
     marks: MarkWriter,
@@ -69,7 +69,7 @@ impl OutputWriter {
         self.mask = Some(secrets);
     }
 
-    /// Returns other bytes of the attempt without the secrets that are replaced in its output.
+    /// Masks the attempt's secrets in bytes that are not part of the output stream.
     pub(crate) fn redact(&self, bytes: Vec<u8>) -> Vec<u8> {
         match &self.mask {
             Some(mask) => mask.redact_other(&bytes),
@@ -77,7 +77,7 @@ impl OutputWriter {
         }
     }
 
-    /// Deletes what an earlier life of the worker has written of this attempt, because all of it comes again.
+    /// Deletes the output that this attempt had before the worker's restart, because the caller writes all of it again.
     pub(crate) async fn delete_previous_output(&mut self) {
         self.is_replaying = true;
         let (store, id) = (self.store.clone(), self.id);
@@ -110,7 +110,7 @@ impl OutputWriter {
         self.is_detached = true;
     }
 
-    /// From now on the beginning is reported instead of the end: of an answer to a request, the beginning says more.
+    /// Reports the start of the output instead of its end, which is more useful for an HTTP response.
     pub fn keep_head_for_report(&mut self) {
         self.tail.start = true;
     }
@@ -173,7 +173,7 @@ impl OutputWriter {
             self.marks.write_if_due(mark).await?;
             self.lines += count_line_ends(now);
             file.write_all(now).await?;
-            // The file type buffers; without this a reader would see less than `len`.
+            // tokio buffers writes. Without a flush, a reader could find fewer bytes than `len`.
             file.flush().await?;
             self.len += now.len() as u64;
             self.kept += now.len() as u64;
@@ -185,7 +185,7 @@ impl OutputWriter {
         Ok(())
     }
 
-    /// Opens the file for the next byte, and drops the piece that is one too many.
+    /// Creates the next output file. If there are two rotated files already, deletes the older one.
     async fn next_file(&mut self) -> std::io::Result<(File, u64)> {
         let root = &self.store.root;
         let limits = &self.store.limits;
@@ -206,7 +206,7 @@ impl OutputWriter {
 }
 
 impl Drop for OutputWriter {
-    /// Also on a path without a call of `finish`, so that a reader that follows never waits for ever.
+    /// Marks the output as ended even if `finish` was not called, so that no reader waits for ever.
     fn drop(&mut self) {
         if self.is_detached {
             return self.store.on_attempt_detached(self.progress.clone());

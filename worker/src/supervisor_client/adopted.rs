@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 
-/// What the worker has for the supervisor.
+/// The lease renewal and the order that the worker writes to the attempt file.
 #[derive(Clone, Copy, PartialEq, Default)]
 struct SupervisorUpdate {
     contact: Option<Duration>,
@@ -48,16 +48,16 @@ impl SupervisorManager {
             mail.contact = self.attempt_lease(job).map(|lease| lease.since);
             let shared = file.clone();
             let look = spawn_blocking(move || {
-                // What the disk refuses is written again at the next look.
+                // A failed write is repeated at the next poll.
                 let is_written = mail == written || mail.write(&shared).is_ok();
-                // In this order, because a supervisor that has ended writes no more.
+                // Check the lock before reading the output: if the supervisor has ended, the read then sees all of it.
                 (is_written, shared.is_supervised(), shared.read_output_chunk(offset))
             });
             let Ok((is_written, is_supervised, part)) = look.await else {
                 // The runtime is ending.
                 return (ProcessEnd::Detached.into(), None);
             };
-            // Right after the death of the supervisor, because the id of the group can be used again later.
+            // If the supervisor was killed, kill its process group at once. Later, the group's id may have been reused.
             let has_just_ended = std::mem::replace(&mut was_supervised, is_supervised) && !is_supervised;
             if has_just_ended
                 && file.process_end().is_none()

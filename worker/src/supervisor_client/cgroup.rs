@@ -31,10 +31,10 @@ pub(super) struct Cgroups {
 }
 
 impl Cgroups {
-    /// Makes the worker's cgroup below the one this process is in. The name is that of the worker's folder: the next life finds it again.
+    /// Makes the worker's cgroup below the one this process is in. It is named after the worker's folder, so a restart finds it again.
     ///
     /// # Errors
-    /// What is asked for cannot be used; says why.
+    /// The requested kind of cgroup is not available.
     pub(super) fn create_for_worker(
         containment: ProcessContainment,
         worker_dir: &Path,
@@ -90,7 +90,7 @@ impl Cgroups {
 
 impl Drop for Cgroups {
     fn drop(&mut self) {
-        // Stays while runs are in it.
+        // This fails, as intended, while runs are still in the cgroup.
         let _ = fs::remove_dir(&self.dir);
     }
 }
@@ -111,7 +111,7 @@ fn create_and_check_cgroup(version: CgroupVersion, name: &str) -> Result<PathBuf
         Err(e) if e.kind() != io::ErrorKind::AlreadyExists => return Err(failed(&dir, e)),
         _ => {}
     }
-    // Moving a process needs the right to write where it goes, and in version 2 where both come from.
+    // Moving a process needs write access to the target cgroup, and in version 2 also to the common ancestor.
     for file in [dir.join(version.join_file()), dir.join(version.kill_file()), own.join(version.join_file())] {
         File::options().write(true).open(&file).map_err(|e| failed(&file, e))?;
     }
@@ -151,7 +151,7 @@ fn parse_mount_line(version: CgroupVersion, line: &str) -> Option<(String, Strin
     };
     let mut front = front.split(' ').skip(3);
     let (root, mounted) = (front.next()?, front.next()?);
-    // Spaces and the like are escaped; cgroups are not mounted there.
+    // Skip mount points with escaped characters, such as spaces. Cgroups are not mounted at such paths.
     (fits && !mounted.contains('\\')).then(|| (root.to_owned(), mounted.to_owned()))
 }
 

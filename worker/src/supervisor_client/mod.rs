@@ -1,4 +1,8 @@
 //! The worker's side of supervisors, each of which serves one run at a time: see [`sched_supervisor`] for what they do.
+//!
+//! This module starts supervisors, reuses idle ones, and passes on lease renewals and stop requests. It talks to its own supervisors over a
+//! socket, and to those of an earlier worker through their attempt files. The supervisors enforce the deadlines, so these hold without a
+//! worker.
 
 mod adopted;
 mod cgroup;
@@ -40,11 +44,11 @@ use tokio::time::{Instant, sleep_until, timeout};
 
 /// Time for short runs to end before the worker detaches them. The cluster learns their result at once, also if the worker never returns.
 const DETACH_DELAY: Duration = Duration::from_secs(1);
-/// Processes that are being started at once, for each processor: one waits for the disk or the kernel while another is worked on.
+/// Concurrent process starts for each core. With two, one can use the core while the other waits for the disk or the kernel.
 const CONCURRENT_STARTS_PER_CORE: usize = 2;
 /// Maximum number of idle supervisors. Each costs a process and an open file, and short commands keep fewer than this busy.
 const IDLE_MAX: usize = 32;
-/// For a supervisor to read a description that is longer than the buffer of its socket.
+/// Timeout for sending a process description that does not fit into the socket's buffer.
 const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Why the processes of runs cannot be held as the settings say.
@@ -52,7 +56,7 @@ const SPEC_WRITE_TIMEOUT: Duration = Duration::from_secs(10);
 #[error("{0}")]
 pub struct ContainmentError(String);
 
-/// Starts supervisors. Clones are the same.
+/// Starts supervisors. Clones share their state.
 #[derive(Clone, Debug)]
 pub struct SupervisorManager(Arc<Inner>);
 
@@ -60,7 +64,7 @@ pub struct SupervisorManager(Arc<Inner>);
 struct Inner {
     program: PathBuf,
     dir: PathBuf,
-    /// Between asking a process to end and killing it.
+    /// Time between asking a process to end and killing it.
     grace: Duration,
     cgroups: Option<Cgroups>,
     /// The lease of the worker's session.
@@ -77,24 +81,24 @@ struct Inner {
 #[derive(Clone, Debug)]
 struct Supervisor {
     socket: Arc<UnixStream>,
-    /// Known from its first start on.
+    /// The supervisor's process id, which it reports when it first starts a command.
     pid: Option<Pid>,
 }
 
-/// Leave to start one process, until it has started. Without it hundreds of due commands would share the processors for so long
-/// that none is there before its lease is too old for a start.
+/// Permission to start one process, held until it has started. Without this limit, hundreds of simultaneous starts would slow each other
+/// down until all had missed their start deadline.
 #[derive(Debug)]
 pub(super) struct StartPermit {
     _permit: Option<OwnedSemaphorePermit>,
 }
 
-/// How far a worker has come that stops, and whose commands and containers can survive that.
+/// Progress of a shutdown in which commands and containers keep running.
 #[derive(Clone, Copy, PartialEq, Debug)]
 enum ShutdownStage {
     None,
-    /// It waits for its other runs, and still renews the leases of these.
+    /// The worker waits for the runs that cannot survive it, and still renews the leases of commands and containers.
     Announced,
-    /// It detaches them at this time.
+    /// The worker detaches its commands and containers at this time.
     At(Instant),
 }
 
@@ -135,15 +139,15 @@ impl SupervisorManager {
         })))
     }
 
-    /// Waits until few others are being started. Who waited the longest is next.
+    /// Waits for permission to start a process. Callers are served in order.
     pub(super) async fn acquire_start_permit(&self) -> StartPermit {
         StartPermit {
-            // It is never closed.
+            // Cannot fail: the semaphore is never closed.
             _permit: self.0.start_permits.clone().acquire_owned().await.ok(),
         }
     }
 
-    /// Whether another command would have to wait for its [`leave`](Self::acquire_start_permit).
+    /// Whether another command would have to wait for its [permit](Self::acquire_start_permit).
     pub(super) fn is_saturated(&self) -> bool {
         self.0.start_permits.available_permits() == 0
     }
@@ -163,7 +167,7 @@ impl SupervisorManager {
         self.0.grace
     }
 
-    /// Returns the lease of an attempt, if it has to end without contact and the worker has had some.
+    /// Returns the lease of an at-least-once attempt. Returns `None` for other attempts, and before the first contact with a leader.
     pub(super) fn attempt_lease(&self, job: &Job) -> Option<Lease> {
         let Lease { since, .. } = (*self.0.lease.borrow())?;
         let length = job.lease;
@@ -220,8 +224,8 @@ impl SupervisorManager {
         command.args(spec.encode()).stdin(file).spawn().map(drop)
     }
 
-    /// Kills what is left in the cgroups of an earlier worker, except in those of adopted attempts. Must be called before the first start, and
-    /// before the other attempts are reported as over.
+    /// Kills what is left in the cgroups of an earlier worker, except in those of adopted attempts. Must be called before the first start,
+    /// and before the other attempts are reported as over.
     pub(super) async fn clear_cgroups(&self, adopted: impl Iterator<Item = AttemptToken>) {
         let (inner, adopted): (_, Vec<String>) = (self.0.clone(), adopted.map(format_token).collect());
         let clear = move || inner.cgroups.iter().for_each(|cgroups| cgroups.clear_except(&adopted));
@@ -243,11 +247,11 @@ impl SupervisorManager {
         }
     }
 
-    /// Starts a process under an idle supervisor or a new one. The repetition of a lost request gets a new one, because what has made one idle
-    /// supervisor useless often concerns all of them.
+    /// Starts a process under an idle supervisor or a new one. The repetition of a lost request gets a new one, because what has made one
+    /// idle supervisor useless often concerns all of them.
     ///
     /// # Errors
-    /// As the system says. What goes wrong later is [told](SupervisedProcess::wait_for_exit) by the supervisor.
+    /// The request could not be sent. Later failures are [reported](SupervisedProcess::wait_for_exit) by the supervisor.
     pub(super) async fn start(
         &self,
         job: &Job,
@@ -290,15 +294,15 @@ impl SupervisorManager {
         if supervisor.pid.is_none() || taken < description.len() {
             self.resume_if_stopped(&supervisor);
         }
-        // Without its whole description, a supervisor starts nothing. One that does not read has ended, and the socket says why.
+        // A write error is ignored: it means that the supervisor has ended without starting anything, and the next read reports that.
         let written = timeout(SPEC_WRITE_TIMEOUT, write_all(&supervisor.socket, &description[taken..])).await;
         let _ = written.map_err(|_| Errno::AGAIN)?;
         let renewals = spec.lease.map(|_| renewals);
         Ok(SupervisedProcess::new(self.clone(), supervisor, renewals, leaf, permit))
     }
 
-    /// Continues a supervisor and the fork server if they were stopped. Otherwise the worker would keep its lease and its runs, and start none
-    /// of them. The supervisor's socket must be open: until it closes, the process id is its own.
+    /// Sends SIGCONT to a supervisor and the fork server. If they stayed stopped, the worker would hold runs that it never starts. Call
+    /// this only while the supervisor's socket is open: afterwards its process id may be reused.
     fn resume_if_stopped(&self, supervisor: &Supervisor) {
         // The server may not have forked the supervisor yet, or may still have its end of the socket.
         let server = self.0.server.lock().as_ref().and_then(ForkServer::pid);
@@ -317,7 +321,8 @@ impl Inner {
         idle.push_back(supervisor);
     }
 
-    /// Sends a [`send_request`] to the supervisor that was busy last, so that surplus ones stay idle and exit. Drops those that have exited.
+    /// Sends a [`send_request`] to the supervisor that was busy last, so that surplus ones stay idle and exit. Drops those that have
+    /// exited.
     fn send_to_idle_supervisor(
         &self,
         description: &[u8],
@@ -363,13 +368,13 @@ fn is_connection_lost(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::BrokenPipe | ErrorKind::ConnectionReset)
 }
 
-/// What a process is born with.
+/// Everything that is needed to start a process.
 pub(super) struct ProcessLaunch {
     /// The process itself. [`SupervisorManager::start`] fills in the fields of its supervision.
     pub(super) spec: ProcessSpec,
-    /// Without it, there is no input.
+    /// Standard input. `None` means empty input.
     pub(super) stdin: Option<File>,
-    /// For output and errors: their order is kept.
+    /// One pipe for both standard output and standard error, which keeps their order.
     pub(super) output: PipeWriter,
 }
 

@@ -1,4 +1,4 @@
-//! Which program supervises.
+//! Finds the program that runs as supervisor.
 
 use sched_supervisor::PROGRAM;
 use std::fs::File;
@@ -6,11 +6,12 @@ use std::os::fd::AsRawFd;
 use std::path::PathBuf;
 use std::sync::OnceLock;
 
-/// This program itself, which can do it too. It is larger, so each fork takes longer. Not by its name: that may be a newer one's.
+/// The fallback: the daemon can act as supervisor too, but forks more slowly. Its path is not used, because an upgrade may replace that
+/// file.
 const CURRENT_EXE: &str = "/proc/self/exe";
 
-/// Returns the program of supervisors: the small one, when it lies beside this one, else this one. It is looked for once and held open, so that
-/// an upgrade of the files does not change the program of a daemon that runs.
+/// Returns the program of supervisors: the small one, when it lies beside this one, else this one. It is looked for once and held open, so
+/// that an upgrade of the files does not change the program of a daemon that runs.
 pub fn supervisor_program_path() -> PathBuf {
     static SUPERVISOR_PROGRAM_NEXT_TO_EXE: OnceLock<Option<File>> = OnceLock::new();
     match SUPERVISOR_PROGRAM_NEXT_TO_EXE.get_or_init(open_sibling_program) {

@@ -1,4 +1,4 @@
-//! The worker's end: a process with its supervisor.
+//! The worker's handle to a running process, through the socket of its supervisor.
 
 use super::{Lease, StartPermit, Supervisor, SupervisorManager, is_connection_lost};
 use rustix::net::{SendFlags, send};
@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-/// Longer than any message of a supervisor.
+/// Limit of unparsed bytes from a supervisor. No valid message is this long.
 const MESSAGE_BUFFER_BYTES_MAX: usize = 4096;
 /// Time after an order to kill at which the worker kills the processes itself, and between repetitions. A process can block its supervisor
 /// by holding the lock of their pipe.
@@ -20,17 +20,17 @@ const DIRECT_KILL_INTERVAL: Duration = Duration::from_secs(3);
 /// Time after an order to kill at which the worker stops waiting for the supervisor, which a process outside the run can block for ever. A
 /// supervisor that is not blocked reports earlier.
 pub(super) const BLOCKED_TIMEOUT: Duration = Duration::from_secs(18);
-/// Until the process has started, its supervisor and the fork server are continued this often: they can be stopped at any moment.
+/// How often SIGCONT is sent to the supervisor and the fork server until the process has started, in case something has stopped them.
 const SIGCONT_INTERVAL: Duration = Duration::from_millis(100);
 
 /// How a process ended.
 #[derive(Debug)]
 pub(crate) enum ProcessEnd {
-    /// It did, with this status.
+    /// The process exited with this status.
     Exited(ExitStatus),
     /// It could not be started.
     NotStarted(io::Error),
-    /// Unknown: its supervisor was killed, and it with it.
+    /// The supervisor was killed together with the process, so the status is unknown.
     Unknown,
     /// It continues without this worker.
     Detached,
@@ -60,7 +60,7 @@ impl ProcessOutcome {
     }
 }
 
-/// See the module. Dropping it leaves the process to its supervisor.
+/// A process under a supervisor. If this is dropped, the process keeps running.
 #[derive(Debug)]
 pub(crate) struct SupervisedProcess {
     supervision: SupervisorManager,
@@ -69,10 +69,11 @@ pub(crate) struct SupervisedProcess {
     /// Newer leases; absent for a process that goes on without contact.
     renewals: Option<watch::Receiver<Option<Lease>>>,
     leaf: Option<RunCgroup>,
-    /// Until the process has started, or never will.
+    /// The start permit, held until the process has started or failed to start.
     permit: Option<StartPermit>,
     main: Option<Pid>,
-    /// Orders for after the start. Before it, only the description is in the socket, so unread bytes prove that nothing was started.
+    /// Orders that are held back until the process has started. Until then only the description is sent, so unread bytes in the socket
+    /// prove that nothing was started.
     orders: String,
     end: Option<ProcessEnd>,
     why: Option<StopReason>,
@@ -141,7 +142,7 @@ impl SupervisedProcess {
         };
         tokio::select! {
             since = renewed => self.send(&format!("contact {}", since.as_millis())),
-            // An error shows in the reading.
+            // If the socket has failed, the read reports it.
             _ = self.supervisor.socket.readable() => self.read_supervisor_messages(),
             () = sleep(SIGCONT_INTERVAL), if !has_started => self.supervision.resume_if_stopped(&self.supervisor),
             () = sleep_until(self.direct_kill.map_or_else(Instant::now, |(at, _)| at)), if self.direct_kill.is_some() => self.kill_directly(),
@@ -169,7 +170,7 @@ impl SupervisedProcess {
             SupervisorCommand::Kill(why) => Some((Instant::now() + DIRECT_KILL_INTERVAL, why)),
             _ => None,
         };
-        // One that was stopped hears nothing.
+        // A stopped supervisor cannot read the order, so wake it.
         if !self.closed {
             self.supervision.resume_if_stopped(&self.supervisor);
         }
@@ -182,7 +183,7 @@ impl SupervisedProcess {
 
     /// Sends a line, once the process has started: before that, its supervisor reads none.
     fn send(&mut self, what: &str) {
-        // The order would reach the supervisor's next run.
+        // The supervisor may serve another run by now, which must not get this order.
         if self.closed {
             return;
         }
@@ -201,7 +202,7 @@ impl SupervisedProcess {
     }
 
     fn read_supervisor_messages(&mut self) {
-        // The messages would be those of the supervisor's next run.
+        // The supervisor may serve another run by now, whose messages must not be read here.
         if self.closed {
             return;
         }
@@ -212,7 +213,7 @@ impl SupervisedProcess {
             Err(e) if e.kind() == ErrorKind::WouldBlock => {}
             Err(e) => {
                 self.closed = true;
-                // Something was not read. Before the start, that is the description.
+                // A reset means that the supervisor left bytes unread. Before the start, these are the description, so nothing was started.
                 if e.kind() == ErrorKind::ConnectionReset && self.main.is_none() && self.end.is_none() {
                     self.end = Some(ProcessEnd::NotStarted(e));
                 }
@@ -256,7 +257,7 @@ impl SupervisedProcess {
                 let error = number().map_or_else(|| io::Error::other(rest.to_owned()), io::Error::from_raw_os_error);
                 self.end = Some(ProcessEnd::NotStarted(error));
             }
-            // Written by the supervisor with the name of a file or an error of the system in it.
+            // Any other line is a warning from the supervisor.
             _ => tracing::warn!(process = ?self.main, said = line, "supervisor"),
         }
     }
@@ -264,7 +265,7 @@ impl SupervisedProcess {
     /// Returns the end, after [`wait_for_exit`](Self::wait_for_exit).
     pub(crate) async fn collect_outcome(mut self) -> ProcessOutcome {
         if self.end.is_none() {
-            // Its process died with it, others perhaps not.
+            // The main process dies with its supervisor, but its descendants may have survived.
             tracing::warn!(process = ?self.main, "the supervisor of a process was killed; killing what it held");
             if let Some(main) = self.main {
                 let _ = kill_process_group(main, Signal::KILL);

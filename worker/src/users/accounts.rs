@@ -9,7 +9,7 @@ use std::ffi::CString;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// Of users that no list knows.
+/// Home folder of users without an account.
 const HOME_DEFAULT: &str = "/";
 
 /// Time until a user is looked up again. Changes of its groups have no effect before.
@@ -42,7 +42,7 @@ impl UserCache {
         if let Some((_, user)) = known.filter(|(until, _)| now < *until) {
             return Ok(user);
         }
-        // Others do not wait for a slow directory service.
+        // The lock is not held during the lookup, because a directory service can be slow.
         let user = look_up(name)?;
         let mut known = self.0.lock();
         if known.len() >= CACHED_USERS_MAX {
@@ -59,7 +59,7 @@ pub(crate) struct User {
     pub(crate) name: String,
     pub(crate) credentials: Credentials,
     pub(crate) home: PathBuf,
-    /// Whether a list of users has it.
+    /// Whether the system has an account for this user.
     pub(crate) has_account: bool,
 }
 

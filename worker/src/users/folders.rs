@@ -13,8 +13,8 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-/// Ids for namespaces without an account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems") gives them
-/// out, and containers with a user namespace have them.
+/// Ids for namespaces without an account. Neither Debian's policy nor systemd ("Users, Groups, UIDs and GIDs on systemd Systems") gives
+/// them out, and containers with a user namespace have them.
 pub(super) const RESERVED_IDS: RangeInclusive<u32> = 60_706..=61_183;
 /// Ids for further namespaces, which the same document lists as unused. An id is never given out twice, because its files may be anywhere.
 pub(super) const FURTHER_IDS: RangeInclusive<u32> = 0x7000_0000..=0x7ffd_ffff;

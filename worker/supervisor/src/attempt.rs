@@ -1,5 +1,5 @@
-//! The attempt file: everything that a worker needs to continue an attempt after its own restart, and its only channel to a supervisor that an
-//! earlier worker has started.
+//! The attempt file: everything that a worker needs to continue an attempt after its own restart, and its only channel to a supervisor that
+//! an earlier worker has started.
 //!
 //! ```text
 //! 0        "sched-attempt-1\n"
@@ -8,11 +8,11 @@
 //! 16 MiB   the beginning of the output, then a ring with its end
 //! ```
 //!
-//! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker recognizes it without a process id, and a restart of
-//! the machine needs no special case. The complement in a cell exposes a read that meets a write.
+//! The supervisor holds a lock on the file for as long as it serves the attempt. So a worker recognizes it without a process id, and a
+//! restart of the machine needs no special case. The complement in a cell exposes a read that meets a write.
 //!
-//! **This layout is a released format.** A new worker adopts the supervisors of the release before it. A new cell needs no new version, because
-//! an unset cell reads as absent.
+//! **This layout is a released format.** A new worker adopts the supervisors of the release before it. A new cell needs no new version,
+//! because an unset cell reads as absent.
 
 use crate::order::{StopReason, SupervisorCommand};
 use rustix::process::Pid;
@@ -32,9 +32,9 @@ const OUTPUT_OFFSET: u64 = 16 * 1024 * 1024;
 const OUTPUT_HEAD_BYTES: u64 = 8 * 1024 * 1024;
 /// Largest single write or read of output.
 pub(crate) const CHUNK_BYTES: usize = 64 * 1024;
-/// Holds as much of the end as a worker keeps, and the chunk that is being overwritten.
+/// Size of the ring buffer for the end of the output: as much as a worker keeps, plus the chunk that is being overwritten.
 const OUTPUT_RING_BUFFER_BYTES: u64 = 8 * 1024 * 1024 + CHUNK_BYTES as u64;
-/// Reads of a cell that meet a write, before it counts as absent.
+/// How often a header field is read again if a concurrent write has torn it. After that, it counts as absent.
 const HEADER_FIELD_READ_TRIES_MAX: usize = 8;
 
 /// Positions of the cells. The worker writes `Contact` and `Order`; the supervisor writes those after them.
@@ -286,7 +286,7 @@ impl Appender {
             let (at, room) = locate_output(self.length);
             let (part, rest) = bytes.split_at(bytes.len().min(room as usize));
             bytes = rest;
-            // Both cells are in a block that exists, so a full disk takes them.
+            // Both header fields are in an allocated block, so they can be written even on a full disk.
             let _ = if file.0.write_all_at(part, at).is_ok() {
                 self.length += part.len() as u64;
                 file.write_header_field(HeaderField::Output, self.length)

@@ -1,4 +1,6 @@
 //! The cgroup of a run: version 2 with `cgroup.kill`, or version 1 with the freezer.
+//!
+//! A cgroup lets the kernel kill all processes of a run, however fast they fork. It is optional, and sets no resource limits.
 
 use rustix::process::{Pid, Signal, kill_process};
 use std::fs::{self, File};

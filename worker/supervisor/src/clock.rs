@@ -1,4 +1,6 @@
 //! The time since boot.
+//!
+//! All processes of a machine share this clock, and nobody can set it. So a worker and its supervisors can exchange deadlines in it.
 
 use rustix::time::{ClockId, clock_gettime};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! The supervisor of a container: it ends the container when the worker's lease or the time limit expires.
 //!
-//! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. So its supervisor continues, too,
-//! and takes renewals of the lease from the [`AttemptFile`], whichever worker writes them. Before it stops the container, it notes the reason
-//! there.
+//! A container is not a child of the worker. It belongs to its engine, and continues when the worker dies. So its supervisor continues,
+//! too, and takes renewals of the lease from the [`AttemptFile`], whichever worker writes them. Before it stops the container, it notes the
+//! reason there.
 
 use crate::assignment::{assignment, split_assignment};
 use crate::{ATTEMPT_FILE_POLL_INTERVAL, AttemptFile, Lease, StopReason, SupervisorCommand, clock};
@@ -20,9 +20,9 @@ use std::time::Duration;
 const CONTAINER_ARG: &str = "container";
 /// Pause before an engine that did not do what it should is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(200);
-/// Time for an answer, in addition to the time that the container has to end.
+/// Time for a response, in addition to the time that the container has to end.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// More than an engine says about one container.
+/// Maximum size of a response: far more than the description of one container.
 const RESPONSE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// A container and its supervision.
@@ -111,7 +111,7 @@ fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
         if let (Some(lease), Some(since)) = (&mut spec.lease, file.last_contact()) {
             lease.renew(since);
         }
-        // The container is removed before its file. If it is there, the worker's folder was deleted.
+        // A worker removes the container before the attempt file. So if only the file is gone, the worker's folder was deleted.
         let abandoned = file.is_deleted().then_some((StopReason::Cancelled, spec.grace));
         if let Some((why, left)) = spec.due_stop_reason_and_grace(now).or(abandoned) {
             return stop_container(&spec, file, why, left);
@@ -120,7 +120,7 @@ fn supervise(mut spec: ContainerSpec, file: &AttemptFile) {
     }
 }
 
-/// What an engine does with a container.
+/// The state of a container, as its engine reports it.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 enum State {
     /// Not started, as far as the engine knows.
@@ -136,10 +136,10 @@ fn stop_container(spec: &ContainerSpec, file: &AttemptFile, why: StopReason, mut
         match fetch_container_state(&spec.engine, &path) {
             Ok(State::Over) => return,
             Ok(State::Running) => {
-                // Before the end, so that it is not taken for that of the job.
+                // Store the reason first, so that the worker does not mistake the exit code for the container's own result.
                 let _ = file.set_stop_reason(why);
                 let stop = format!("{path}/stop?t={}", left.as_secs());
-                // The next look shows whether it has worked.
+                // Errors are ignored: the next poll shows whether the container has stopped.
                 let _ = call_engine(&spec.engine, "POST", &stop, left + RESPONSE_TIMEOUT);
                 left = Duration::ZERO;
             }
@@ -164,7 +164,7 @@ fn fetch_container_state(engine: &Path, path: &str) -> io::Result<State> {
     }
 }
 
-/// Finds the state in the description of a container. In the texts of others, quotes are escaped, so that the first match is the right one.
+/// Extracts the state from a container's JSON description. Strings from users cannot match, because their quotes are escaped.
 fn parse_state(description: &str) -> State {
     let state = description.split_once("\"State\":{").map_or("", |(_, state)| state);
     let status = state.split_once("\"Status\":\"").map_or("", |(_, status)| status);

@@ -1,4 +1,6 @@
 //! What the fork server needs of the kernel: a copy of this process, signals, and priorities.
+//!
+//! Most of these calls have no safe wrapper, so they are collected here. They rely on the fork server having a single thread.
 #![allow(
     unsafe_code,
     reason = "forking, signals and standard input have no safe wrapper: see each block for what makes it safe"
@@ -16,8 +18,8 @@ const OOM_SCORE_ADJ_PATH: &str = "/proc/self/oom_score_adj";
 const IOPRIO_WHO_PROCESS: c_int = 1;
 const IOPRIO_LOWEST_BEST_EFFORT: c_int = 2 << 13 | 7;
 
-/// Forks this process, which must have only one thread. Returns whether this is the new process. Children of the old one leave no status
-/// behind, and those of the new one do.
+/// Forks this process, which must have only one thread. Returns `true` in the child. The parent ignores SIGCHLD, so it collects no zombies;
+/// the child restores the default, so it can wait for its own children.
 pub(crate) fn fork() -> io::Result<bool> {
     // SAFETY: there is no other thread that could hold a lock, so the new process may do everything that this one may. Neither action of a
     // signal runs any code.
@@ -34,8 +36,8 @@ pub(crate) fn fork() -> io::Result<bool> {
     }
 }
 
-/// Blocks the signal of ended children, and the signals that stop a daemon. Those also reach supervisors when they are sent to a whole service
-/// or by name, and the death of a supervisor would kill its process without warning.
+/// Blocks the signal of ended children, and the signals that stop a daemon. Those also reach supervisors when they are sent to a whole
+/// service or by name, and the death of a supervisor would kill its process without warning.
 pub(crate) fn block_signals() -> io::Result<()> {
     set_blocked_signals(&[libc::SIGCHLD, libc::SIGTERM, libc::SIGINT, libc::SIGHUP, libc::SIGQUIT])
 }
@@ -71,7 +73,7 @@ fn set_blocked_signals(signals: &[c_int]) -> io::Result<()> {
     Ok(())
 }
 
-/// Returns a file that is readable while the blocked signal of ended children waits. Forked processes use it for their own children.
+/// Returns a signalfd that is readable while SIGCHLD is pending. In a forked process, it reports the children of that process.
 pub(crate) fn watch_children() -> io::Result<OwnedFd> {
     let signal = signal_set(&[libc::SIGCHLD]);
     // SAFETY: the call only reads the set.
@@ -95,8 +97,8 @@ fn signal_set(signals: &[c_int]) -> libc::sigset_t {
     }
 }
 
-/// Gives up the daemon's advantages, for this process and all commands: they get the nice value and the protection against a lack of memory
-/// that cron gives, and the disk after all others. A daemon that was started with less passes that on. Failures change nothing that matters.
+/// Resets the daemon's raised priorities, so that commands do not inherit them: nice value and OOM score become 0, as under cron, and the
+/// I/O priority the lowest. Priorities that are lower already stay. Failures are harmless.
 pub(crate) fn lower_priorities() {
     if getpriority_process(None).is_ok_and(|nice| nice < 0) {
         let _ = setpriority_process(None, 0);

@@ -1,4 +1,6 @@
 //! The lease of an attempt that must end before it starts elsewhere.
+//!
+//! When a lease expires, the leader may give the run to another worker. So SIGTERM and SIGKILL are both due some time before that.
 
 use std::time::Duration;
 

@@ -63,7 +63,7 @@ pub use server::{ForkServer, main, supervisor_program};
 pub use spec::ProcessSpec;
 pub use tree::kill_processes_of;
 
-/// Time between two looks at an attempt file, by a supervisor without its worker and by the worker that has adopted it.
+/// How often an attempt file is polled, by a supervisor without its worker and by the worker that has adopted it.
 pub const ATTEMPT_FILE_POLL_INTERVAL: std::time::Duration = std::time::Duration::from_millis(100);
 /// First argument of a fork server, and of the supervisor of a container. The daemon also becomes one when it gets this argument.
 pub const SUPERVISOR_ARG: &str = "supervise-process";

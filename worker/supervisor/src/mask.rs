@@ -25,7 +25,7 @@ pub struct SecretRedactor {
     offset: usize,
     /// The end of the text so far, as long as it can be the beginning of a secret.
     held: Vec<u8>,
-    /// Which bytes of it belong to a secret that is complete.
+    /// For each byte of `held`, whether it belongs to a secret that was found.
     is_secret: Vec<bool>,
     /// Whether the text before it ends with a secret.
     after_secret: bool,
@@ -108,7 +108,7 @@ enum Spelling {
 struct Scanner {
     spelling: Spelling,
     patterns: Arc<Patterns>,
-    /// The node of the longest beginning of a pattern with which the decoded text ends.
+    /// Current node of the trie: the longest prefix of a pattern that the decoded text ends with.
     node: u32,
     /// The newest range of the whole text that is marked. A secret that overlaps itself would otherwise be marked again for each byte.
     marked: Range<usize>,
@@ -255,14 +255,14 @@ fn base64_fragment(value: &[u8], before: usize) -> Vec<u8> {
     text.as_bytes()[first.min(last)..last].to_vec()
 }
 
-/// The node of the empty text. It is no other node's child or sibling, so there it stands for none.
+/// The root of the trie. It is never a child or sibling, so in those fields it means "none".
 const ROOT: u32 = 0;
 
-/// Texts to find, by the algorithm of Aho and Corasick (1975). It looks at each byte once, so that parts can have any size, and its time does
-/// not grow with the number of texts.
+/// Texts to find, by the algorithm of Aho and Corasick (1975). It looks at each byte once, so that parts can have any size, and its time
+/// does not grow with the number of texts.
 struct Patterns(Vec<Node>);
 
-/// The beginning of one or more texts.
+/// A node of the trie: a prefix of one or more patterns.
 #[derive(Default)]
 struct Node {
     /// Its last byte, and its length.
@@ -270,9 +270,9 @@ struct Node {
     depth: u32,
     first_child: u32,
     next_sibling: u32,
-    /// The longest other node with which it ends.
+    /// The failure link: the node of the longest proper suffix.
     shorter: u32,
-    /// Length of the longest whole text with which it ends, or 0.
+    /// Length of the longest pattern that is a suffix of this node, or 0.
     found: u32,
 }
 
@@ -337,7 +337,7 @@ impl Patterns {
         }
     }
 
-    /// Returns the longest end of a node that a text continues.
+    /// Returns the longest suffix of a node that more input could still extend to a pattern.
     fn open_node(&self, mut node: u32) -> u32 {
         while node != ROOT && self.node(node).first_child == ROOT {
             node = self.node(node).shorter;

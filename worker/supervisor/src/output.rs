@@ -16,10 +16,11 @@ use std::fs::File;
 use std::io::{self, PipeReader, PipeWriter, Write};
 use std::os::fd::OwnedFd;
 
-/// Reads after the end of a run. They empty the largest pipe that a process can ask for without privileges; processes that stay may write on.
+/// Maximum number of reads after a run's end: enough to empty the largest unprivileged pipe. The limit is needed because remaining
+/// processes may keep writing.
 const FINAL_READS_MAX: usize = 32;
 
-/// See the [module](self).
+/// Copies the output of a run to the attempt file and to the worker.
 pub(crate) struct Output<'a> {
     file: &'a AttemptFile,
     appender: Appender,
@@ -55,7 +56,7 @@ impl<'a> Output<'a> {
         self.source.is_none()
     }
 
-    /// Returns the event that [`advance`](Self::transfer_next_chunk) needs.
+    /// Returns the event that [`transfer_next_chunk`](Self::transfer_next_chunk) needs.
     pub(crate) fn poll_fd(&self) -> Option<PollFd<'_>> {
         match &self.worker {
             Some(worker) if !self.pending.is_empty() => Some(PollFd::new(worker, PollFlags::OUT)),

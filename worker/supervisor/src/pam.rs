@@ -67,8 +67,8 @@ pub(crate) struct Session {
 }
 
 impl Session {
-    /// Checks the account, and opens a session for this process, which must have only one thread. If that takes too long, the process reports
-    /// the failure to the worker and exits.
+    /// Checks the account, and opens a session for this process, which must have only one thread. If that takes too long, the process
+    /// reports the failure to the worker and exits.
     pub(crate) fn open(login: &Login, worker: &UnixStream) -> io::Result<Self> {
         let (service, user) = (CString::new(&*login.service)?, CString::new(&*login.user)?);
         let _timeout = Timeout::start(worker.as_raw_fd());
@@ -104,8 +104,8 @@ impl Session {
     /// Returns the variables that the modules have set.
     pub(crate) fn environment(&self) -> io::Result<Vec<(OsString, OsString)>> {
         let mut variables = Vec::new();
-        // SAFETY: the type is that of `security/pam_appl.h`. The result is null, or a list of texts that ends with a null pointer. It is not
-        // freed, because this process ends with the run.
+        // SAFETY: the type is that of `security/pam_appl.h`. The result is null, or a list of texts that ends with a null pointer. It is
+        // not freed, because this process ends with the run.
         unsafe {
             type List = unsafe extern "C" fn(Handle) -> *const *const c_char;
             let mut list = self.function::<List>(c"pam_getenvlist")?(self.handle);
@@ -118,7 +118,8 @@ impl Session {
         Ok(variables)
     }
 
-    /// Takes back the supervisor's limits and nice value, after the command has inherited the user's. Failures leave it as cron's own process is.
+    /// Takes back the supervisor's limits and nice value, after the command has inherited the user's. Failures leave it as cron's own
+    /// process is.
     pub(crate) fn restore_own_limits(&self) {
         for (resource, limit) in self.limits {
             let _ = setrlimit(resource, limit);

@@ -1,4 +1,6 @@
 //! Sets up a process before its program starts.
+//!
+//! The steps run between fork and exec, where a process must not allocate or lock. So [`PreExec`] prepares all values in advance.
 #![allow(unsafe_code, reason = "`pre_exec` is unsafe: see the block for what makes it safe")]
 
 use crate::fork;
@@ -115,12 +117,12 @@ impl PreExec {
             leave_session_keyring();
             set_thread_groups(groups)?;
             set_thread_gid(*gid)?;
-            // The saved id stays root until the start of the program replaces it. Until then this process can share the supervisor's memory,
-            // so the user must not be able to trace it, whatever `fs.suid_dumpable` says.
+            // The saved id stays root until the start of the program replaces it. Until then this process can share the supervisor's
+            // memory, so the user must not be able to trace it, whatever `fs.suid_dumpable` says.
             set_thread_res_uid(*uid, *uid, None)?;
             // The kernel does this by itself only when the saved id changes, too.
             clear_ambient_capability_set()?;
-            // For the same reason. With them, a program would get its file capabilities even under `NoNewPrivileges`.
+            // Drop the permitted capabilities too. Otherwise a program would get its file capabilities even under `NoNewPrivileges`.
             let mut sets = capabilities(None)?;
             sets.permitted = sets.effective;
             set_capabilities(None, sets)?;
@@ -130,7 +132,7 @@ impl PreExec {
         fork::unblock_signals()?;
         // After the change of user, so that the user's access rights apply.
         enter_working_dir(&self.dirs)?;
-        // After the change of user, which resets it.
+        // Set the parent-death signal after the change of user, which would reset it.
         if let Some(parent) = self.parent {
             set_parent_process_death_signal(Some(Signal::KILL))?;
             // The parent may have died before the call.

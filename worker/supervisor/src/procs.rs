@@ -1,4 +1,6 @@
 //! Reads the system's process table, to find the descendants of a process.
+//!
+//! The table changes while it is read, and process ids are reused. So a process is identified by its id together with its start time.
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
 use std::fs;

@@ -48,8 +48,8 @@ pub(crate) fn is_order(byte: u8) -> bool {
     byte > HAS_INPUT
 }
 
-/// Asks an idle supervisor to start the process of a [`ProcessSpec`](crate::ProcessSpec), given in its encoded form. Does not block. Returns how much of
-/// the description fitted into the socket: the caller writes the rest.
+/// Asks an idle supervisor to start the process of a [`ProcessSpec`](crate::ProcessSpec), given in its encoded form. Does not block.
+/// Returns how much of the description fitted into the socket: the caller writes the rest.
 ///
 /// # Errors
 /// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the supervisor has ended. After any error, nothing is started.

@@ -1,8 +1,8 @@
 //! One run of a [supervisor](crate::supervisor).
 //!
 //! A single thread waits for the first of four events: a process of the tree has ended, there is output, the worker gives an order, or a
-//! deadline has come. The run is over when the kernel reports that the supervisor has no children, because then no process is left and none can
-//! appear. It is also over when only killed processes are left, and stay for [`KILLED_WAIT_MAX`].
+//! deadline has come. The run is over when the kernel reports that the supervisor has no children, because then no process is left and none
+//! can appear. It is also over when only killed processes are left, and stay for [`KILLED_WAIT_MAX`].
 //!
 //! When the worker's socket closes, the run continues, and the supervisor takes its orders from the [attempt file](crate::AttemptFile).
 
@@ -29,7 +29,7 @@ use std::os::unix::fs::fchown;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-/// After the end of the run's own process, others that hold its output have this long to write their last words.
+/// How long other processes may still write output after the run's main process has ended.
 const OUTPUT_DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum time between two checks of the deadlines. Timers stop while the machine is suspended, so deadlines may pass unnoticed.
 const SLEEP_MAX: Duration = Duration::from_secs(1);
@@ -37,7 +37,7 @@ const SLEEP_MAX: Duration = Duration::from_secs(1);
 const KILL_INTERVALS: (Duration, Duration) = (Duration::from_millis(1), Duration::from_millis(50));
 /// Time for killed processes to disappear. A debugger or a broken mount can keep them for ever, but they run no code again.
 const KILLED_WAIT_MAX: Duration = Duration::from_secs(10);
-/// Orders that are read at a time. After a long stall, the newest renewal of the lease must be among them.
+/// Bytes of orders that are read at a time: enough to reach the newest lease renewal after a long stall.
 const ORDERS_BYTES_MAX: usize = 8 * 1024;
 /// Processes whose status is collected at a time. Processes that end faster than that must not keep the supervisor from killing.
 const REAP_BATCH_MAX: usize = 1000;
@@ -74,7 +74,7 @@ pub(crate) fn supervise(
             leaf.remove();
         }
     })?;
-    // Only needed if this process is killed.
+    // With this id, a worker can kill the process group if the supervisor is killed.
     let _ = file.set_process_id(main);
     send(worker, &format!("started {} {}", main.as_raw_pid(), getpid().as_raw_pid()));
     let limit = spec.time_limit.map(|limit| started + limit);
@@ -117,7 +117,7 @@ fn start(
 ) -> io::Result<Pid> {
     let (mut mask, mut defaults) = (spec.umask, Vec::new());
     if let Some(login) = &spec.login {
-        // Before the session, whose modules may set another one.
+        // Set the umask before the session is opened, so that PAM modules can override it.
         mask.take().map(Mode::from_raw_mode).map(umask);
         defaults = session.insert(Session::open(login, worker)?).environment()?;
     }
@@ -125,7 +125,7 @@ fn start(
         // The worker was suspended between its decision to start and now.
         return Err(Errno::TIME.into());
     }
-    // After the record is written: a worker that died before may have a successor that has not seen it, and takes the attempt for lost.
+    // Start nothing if the worker has died. Its successor may have looked before the record was written, and reported the attempt as lost.
     if poll(&mut [PollFd::new(worker, PollFlags::RDHUP)], Some(&Timespec::default()))? > 0 {
         return Err(Errno::PIPE.into());
     }
@@ -194,7 +194,7 @@ struct TreeMonitor<'a> {
     /// Whether a PAM session has changed this process.
     has_session: bool,
     deadlines: Deadlines,
-    /// The beginning of an order.
+    /// Received bytes that do not form a complete line yet.
     inbox: Vec<u8>,
     reaper: Reaper,
     /// Status of the run's own process, and when it ended.

@@ -7,8 +7,8 @@
 //!
 //! It saves the start of a program for each supervisor. To load and link even a small one takes six times as long as a fork.
 //!
-//! The server knows nothing about runs. Each supervisor reads its [requests](crate::send_request) from its own socket, so that a fault concerns
-//! one run only. No supervisor needs the server after its birth. If the server dies, the worker starts another one.
+//! The server knows nothing about runs. Each supervisor reads its [requests](crate::send_request) from its own socket, so that a fault
+//! concerns one run only. No supervisor needs the server after its birth. If the server dies, the worker starts another one.
 
 use crate::request::{Files, receive, send, send_request};
 use crate::{PROGRAM, SUPERVISOR_ARG, container, fork, supervisor};
@@ -39,9 +39,9 @@ impl ForkServer {
         Ok(Self { requests, process })
     }
 
-    /// Has a supervisor forked, and sends it its first [`send_request()`]. Returns the supervisor's socket, which does not block, and how much of the
-    /// description fitted into it: the caller writes the rest. `prepare` gets the socket before the server does, so that nothing can fail
-    /// afterwards.
+    /// Has a supervisor forked, and sends it its first [`send_request()`]. Returns the supervisor's socket, which does not block, and how
+    /// much of the description fitted into it: the caller writes the rest. `prepare` gets the socket before the server does, so that
+    /// nothing can fail afterwards.
     ///
     /// # Errors
     /// [`BrokenPipe`](io::ErrorKind::BrokenPipe): the server has died. [`WouldBlock`](io::ErrorKind::WouldBlock): too many requests wait.

@@ -70,8 +70,8 @@ pub(crate) fn spawn(
     let mut stack = Vec::<u128>::with_capacity((STACK_BYTES + size_of_val(&argv[..])) / size_of::<u128>());
     let top = stack.spare_capacity_mut().as_mut_ptr_range().end;
     let flags = libc::CLONE_VM | libc::CLONE_VFORK | libc::SIGCHLD;
-    // SAFETY: the only thread waits in `clone` until the new process no longer uses this memory. So `start`, `stack` and `env` outlive their
-    // use, and nothing else reads the environment while it is replaced. The new process has its own stack, files and signal actions.
+    // SAFETY: the only thread waits in `clone` until the new process no longer uses this memory. So `start`, `stack` and `env` outlive
+    // their use, and nothing else reads the environment while it is replaced. The new process has its own stack, files and signal actions.
     let pid = unsafe {
         let own = environ;
         environ = env.as_ptr();
@@ -98,8 +98,8 @@ fn null_terminated_pointers(texts: &[CString]) -> Vec<*const c_char> {
     texts.iter().map(|text| text.as_ptr()).chain([ptr::null()]).collect()
 }
 
-/// Main function of the new process. It can be killed at any moment, so it must not allocate or lock: the supervisor continues with the same
-/// memory.
+/// Main function of the new process. It can be killed at any moment, so it must not allocate or lock: the supervisor continues with the
+/// same memory.
 extern "C" fn begin(start: *mut c_void) -> c_int {
     // SAFETY: `spawn` passes its `Start`, and does not run while this process uses it.
     let start = unsafe { &mut *start.cast::<SpawnContext<'_>>() };

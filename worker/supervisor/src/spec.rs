@@ -1,4 +1,7 @@
 //! The description of a process and its supervision, which the worker writes to the supervisor's socket.
+//!
+//! The encoding is a list of `name=value` strings, which needs no serialization library and keeps the program small. Unknown names are
+//! rejected.
 
 use crate::Lease;
 use crate::assignment::{assignment, split_assignment};

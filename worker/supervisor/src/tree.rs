@@ -1,4 +1,6 @@
 //! The process tree of a run: all descendants of its supervisor, and all processes in its cgroup.
+//!
+//! The tree is not stored. Each signal reads the process table again, because processes can fork at any time.
 
 use crate::cgroup::RunCgroup;
 use crate::procs::{ProcessStat, processes};

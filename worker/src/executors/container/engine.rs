@@ -1,6 +1,6 @@
-//! What a container engine does for us: Docker and Podman through the same API, with their differences and lost answers.
+//! The client of a container engine. Docker and Podman have the same API, and this module hides their differences.
 //!
-//! An answer can be lost after the engine has done what it was asked. So every step is checked by a look at the container.
+//! A response can be lost after the engine has done what it was asked. So every step is checked by inspecting the container.
 
 use super::registry::credentials;
 use bollard::errors::Error;
@@ -18,23 +18,23 @@ use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Time for an answer. On a busy machine, an engine needs seconds to create a container.
+/// Timeout of a request. On a busy machine, an engine needs seconds to create a container.
 const RESPONSE_TIMEOUT_S: u64 = 60;
 /// Pause before an engine is asked again.
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
-/// How long an engine that does not answer is asked again before something has started.
+/// How long a request is retried while the engine does not respond.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Why an engine has not done something.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub(super) enum EngineError {
-    /// There is none for this worker.
+    /// This worker has no engine.
     #[error("{0}")]
     Absent(&'static str),
-    /// It says why.
+    /// The engine rejected the request, with this message.
     #[error("the container engine refuses: {0}")]
     Refused(String),
-    /// It does not answer. What it has done is not known.
+    /// The engine did not respond, so the request may or may not have taken effect.
     #[error("the container engine does not answer: {0}")]
     Silent(String),
 }
@@ -59,10 +59,10 @@ pub(super) struct ContainerInfo {
     pub(super) env: Vec<String>,
 }
 
-/// How far a container is.
+/// The state of a container.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(super) enum State {
-    /// It has not started. The engines call one whose program is missing so, too.
+    /// It has not started. The engines also report this state if the container's program is missing.
     Created,
     /// It runs.
     Running,
@@ -78,7 +78,7 @@ impl ContainerInfo {
     fn from_inspect_response(found: ContainerInspectResponse) -> Self {
         let state = found.state.unwrap_or_default();
         let config = found.config.unwrap_or_default();
-        // The time is that of the year 1 before the start.
+        // For a container that has not started, the engines report a start time in the year 1.
         let has_started = state.started_at.as_deref().is_some_and(|at| !at.is_empty() && !at.starts_with("0001-"));
         let ended = || State::Ended {
             code: state.exit_code.and_then(|code| i32::try_from(code).ok()).unwrap_or(-1),
@@ -98,7 +98,7 @@ impl ContainerInfo {
     }
 }
 
-/// A connection to an engine. Clones are the same.
+/// A connection to an engine. Clones share their state.
 #[derive(Clone, Debug)]
 pub(super) struct Engine {
     pub(super) docker: Docker,
@@ -122,7 +122,7 @@ impl Engine {
         loop {
             let problem = match self.docker.inspect_image(image).await {
                 Err(Error::DockerResponseServerError { status_code: 404, .. }) => return Ok(false),
-                // It is there, whatever else the answer says.
+                // The image exists, even if its description cannot be parsed.
                 Ok(_) | Err(Error::JsonDataError { .. }) => return Ok(true),
                 Err(error) => EngineError::from(error),
             };
@@ -148,12 +148,13 @@ impl Engine {
         match self.docker.inspect_container(container, None).await {
             Ok(found) => Ok(Some(ContainerInfo::from_inspect_response(found))),
             Err(Error::DockerResponseServerError { status_code: 404, .. }) => Ok(None),
-            // Podman answers more than a missing container with its errors.
+            // Only 404 proves that the container is missing. Any other error leaves its state unknown.
             Err(error) => Err(EngineError::Silent(format_error_chain(&error))),
         }
     }
 
-    /// Creates a container, and returns its id. A container with this name and these labels is the same one, whose answer was lost.
+    /// Creates a container, and returns its id. If one with this name and these labels exists, an earlier request has succeeded and only
+    /// its response was lost.
     pub(super) async fn create(&self, name: &str, body: &ContainerCreateBody) -> Result<String, EngineError> {
         let give_up = Instant::now() + RETRY_TIMEOUT;
         loop {
@@ -172,8 +173,8 @@ impl Engine {
         }
     }
 
-    /// Starts a container, once, because a second start runs a container again that has ended. Returns `false` if it is not known whether it
-    /// has started or still will.
+    /// Starts a container. The request is never repeated, because that would rerun a container that has already ended. Returns `false` if
+    /// it is unknown whether the container has started or still will.
     pub(super) async fn start(&self, id: &str) -> Result<bool, EngineError> {
         let problem = match self.docker.start_container(id, None).await {
             Ok(()) => return Ok(true),
@@ -199,7 +200,7 @@ impl Engine {
     pub(super) async fn wait_for_exit(&self, id: &str) -> Option<State> {
         loop {
             {
-                // The engines differ in the answer, so only its arrival counts.
+                // Docker and Podman respond differently, so ignore the response and inspect the container afterwards.
                 let mut waiting = pin!(self.docker.wait_container(id, None));
                 while waiting.next().await.is_some() {}
             }

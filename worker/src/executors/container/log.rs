@@ -17,14 +17,14 @@ use tokio::time::sleep;
 /// Pause before a log that has ended too early is followed again.
 const RECONNECT_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How much of a container's output is written: its standard output, and its errors.
+/// Copies the log of a container to the attempt's output, and remembers how much it has copied.
 #[derive(Default)]
 pub(super) struct ContainerLogCopier {
     written: WrittenOffsets,
 }
 
 impl ContainerLogCopier {
-    /// Writes the log as it grows, until `end`, and returns what that returns.
+    /// Copies the log as it grows until `end` completes, and returns the result of `end`.
     pub(super) async fn follow<T>(
         &mut self,
         docker: &Docker,
@@ -51,7 +51,7 @@ impl ContainerLogCopier {
         let mut seen = [0; OUTPUT_STREAM_COUNT];
         let mut log = pin!(docker.logs(id, Some(options)));
         while let Some(Ok(part)) = log.next().await {
-            // Before it counts as written: reading may be given up here.
+            // Reserve space before the part is counted as written, because this future may be cancelled while it waits.
             let Ok(place) = parts.reserve().await else { return };
             let stream = usize::from(matches!(part, LogOutput::StdErr { .. }));
             let new = self.written.skip_written(stream, &mut seen, part.as_ref());

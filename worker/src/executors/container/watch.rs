@@ -33,7 +33,7 @@ impl<'a> ContainerSupervision<'a> {
         container: &str,
     ) -> Option<Self> {
         let job = &record.job;
-        // The attempt file has later contacts.
+        // Without contact to a leader so far, count from the attempt's start. The supervisor reads renewals from the attempt file.
         let lease = Lease { since: record.started.boot, length: job.lease };
         let spec = ContainerSpec {
             engine: engine.to_owned(),
@@ -81,7 +81,7 @@ impl<'a> ContainerSupervision<'a> {
         std::future::pending().await
     }
 
-    /// Ends the supervisor, because the container is over. If this fails, it ends with its file.
+    /// Tells the supervisor to exit, because the container has ended. If this fails, the supervisor exits when the attempt file is deleted.
     pub(super) async fn release(&self) {
         self.has_begun.store(false, Ordering::Relaxed);
         let _ = self.write(|file| file.set_order(SupervisorCommand::Release)).await;

@@ -9,9 +9,9 @@ use serde_json::Value;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Time for an answer.
+/// Timeout of a request.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Objects are smaller: etcd stores at most 1.5 MiB.
+/// Maximum size of a response. Real objects are smaller: etcd stores at most 1.5 MiB.
 const RESPONSE_BYTES_MAX: usize = 16 * 1024 * 1024;
 
 /// Why the API has not done something.
@@ -21,9 +21,9 @@ pub enum ApiError {
     Missing,
     /// There is an object with this name.
     Exists,
-    /// It says why.
+    /// The API rejected the request, with this message.
     Refused(String),
-    /// It does not answer, or not now. What it has done is not known.
+    /// The API did not respond, or is unavailable. The request may or may not have taken effect.
     Silent(String),
 }
 
@@ -109,7 +109,7 @@ impl Api {
         let path = format!("{}?labelSelector=job-name%3D{job}", self.pods_path());
         let mut list = self.call(Method::GET, path, String::new()).await?;
         let pods = list["items"].as_array_mut().map(std::mem::take).unwrap_or_default();
-        // Instants in this form are ordered like their texts.
+        // These timestamps sort correctly as strings.
         let created = |pod: &Value| pod["metadata"]["creationTimestamp"].as_str().unwrap_or_default().to_owned();
         Ok(pods.into_iter().max_by_key(created))
     }

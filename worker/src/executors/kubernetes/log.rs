@@ -1,4 +1,4 @@
-//! The output of a Job: the log of its pod's first container. It goes with the pod, so it is copied while it grows.
+//! The output of a Job: the log of its pod's first container. The log is deleted with the pod, so it is copied while it grows.
 
 use super::api::Api;
 use super::pod::{container_state, first_failed_container, main_container};
@@ -10,17 +10,17 @@ use std::time::Duration;
 use tokio::sync::mpsc::Sender;
 use tokio::time::sleep;
 
-/// Pause between two looks at a pod that writes nothing yet.
+/// How often to poll a pod whose log is not available yet.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How much of the log is written.
+/// Copies the log of a pod to the attempt's output, and remembers how much it has copied.
 #[derive(Default)]
 pub(super) struct PodLogCopier {
     written: WrittenOffsets,
 }
 
 impl PodLogCopier {
-    /// Writes the log of a Job as it grows, until `end`. Returns what that returns.
+    /// Copies the log of a Job as it grows until `end` completes, and returns the result of `end`.
     pub(super) async fn follow<T>(
         &mut self,
         api: &Api,
@@ -61,7 +61,7 @@ impl PodLogCopier {
         let mut seen = [0; OUTPUT_STREAM_COUNT];
         while let Some(Ok(frame)) = log.frame().await {
             let part = frame.into_data().unwrap_or_default();
-            // Before it counts as written: reading may be given up here.
+            // Reserve space before the part is counted as written, because this future may be cancelled while it waits.
             let Ok(place) = parts.reserve().await else { return };
             let new = self.written.skip_written(0, &mut seen, &part);
             if !new.is_empty() {

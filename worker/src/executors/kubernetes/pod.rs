@@ -18,7 +18,7 @@ pub(super) enum WaitReason {
     Suspended,
     /// No node has a place for the pod.
     Unscheduled(String),
-    /// Kubernetes has tried, and failed.
+    /// Kubernetes has failed to create or start the pod.
     Error(String),
 }
 
@@ -47,10 +47,10 @@ impl WaitReason {
             return Some(Self::Unscheduled(format_reason(condition)));
         }
         let states = || container_statuses(pod).map(|status| &status["state"]);
-        // Also beside containers that run: the Job ends only when all have ended.
+        // A stuck container counts even while others run, because the Job ends only when all have ended.
         let is_stuck = |waiting: &&Value| {
             let reason = waiting["reason"].as_str();
-            // A sidecar that crashes beside containers that work does not keep them from it.
+            // A crashing sidecar does not count: the other containers keep working.
             let is_sidecar = reason == Some("CrashLoopBackOff") && pod["status"]["phase"] == "Running";
             !is_sidecar && !matches!(reason, None | Some("ContainerCreating" | "PodInitializing"))
         };
@@ -61,7 +61,7 @@ impl WaitReason {
         is_pending.then_some(Self::Usual)
     }
 
-    /// Returns how long it may last.
+    /// Returns how long a Job may wait for this reason.
     pub(super) fn timeout(&self) -> Duration {
         match self {
             Self::Suspended => Duration::MAX,
@@ -112,7 +112,7 @@ pub(super) fn container_state<'a>(pod: &'a Value, container: &str) -> &'a Value 
 pub(super) struct FailedContainer<'a> {
     pub(super) name: &'a str,
     pub(super) code: i32,
-    /// For people. It names the container, unless that is the main one.
+    /// Description of the failure. It names the container, unless that is the main one.
     pub(super) reason: String,
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Names of labels: the cluster's id, the run, and which try of it this is.
 const LABELS: [&str; 3] = ["sched.cluster", "sched.run", "sched.try"];
-/// How long an ended Job is kept at least and by default, in seconds. If a request to create it arrived later, it would run again.
+/// Minimum and default time for which an ended Job is kept, in seconds. While it exists, a delayed request cannot create it again.
 const FINISHED_JOB_TTL_S: (u64, u64) = (600, 3600);
 /// Fields of a Job that have no meaning with one pod that is never replaced, or belong to the Job that the template was copied from.
 const REMOVED_FIELDS: [&str; 6] =
@@ -73,12 +73,12 @@ pub(super) fn build_job(cluster: &str, job: &Job, template: &Value) -> Value {
     });
     spec.extend(fixed.as_object().cloned().unwrap_or_default());
     if let Some(limit) = limit_s {
-        // That of the Job counts from its creation.
+        // The Job's deadline counts from its creation, so add the time that the pod may wait for a node.
         spec.insert("activeDeadlineSeconds".to_owned(), json!(limit.saturating_add(SCHEDULING_TIMEOUT.as_secs())));
     }
     let pod = ensure_object_at(&mut object, &["spec", "template", "spec"]);
     pod.insert("restartPolicy".to_owned(), json!("Never"));
-    // Without a limit of the task, those of the template remain.
+    // If the task has no time limit, the deadlines of the template stay in force.
     if let Some(limit) = limit_s {
         pod.insert("activeDeadlineSeconds".to_owned(), json!(limit));
     }
