@@ -10,6 +10,7 @@ use sched_core::access::{Access, Principal};
 use sched_core::call::Call;
 use sched_core::schedule::Zones;
 use sched_proto::metadata::TRACEPARENT;
+use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
 use sched_proto::v1::FailureKind;
 use sched_trust::{Fingerprint, Token};
 use serde::{Deserialize, Serialize};
@@ -17,8 +18,8 @@ use std::convert::Infallible;
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::sync::{OwnedSemaphorePermit, oneshot};
-use tonic::Status;
 use tonic::body::Body;
+use tonic::{Status, Streaming};
 use tower::Service;
 
 /// Memory for one request body and all that is made of it.
@@ -122,7 +123,7 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
 /// Carries calls to the node, with the token, trace and connection of a request. Without a token, each is refused.
 #[derive(Clone)]
 pub(crate) struct InProcessTransport {
-    node: Arc<dyn Backend>,
+    pub(crate) node: Arc<dyn Backend>,
     headers: HeaderMap,
     extensions: Extensions,
 }
@@ -136,6 +137,16 @@ impl InProcessTransport {
             headers: headers.map(|(name, value)| (name.clone(), value.clone())).collect(),
             extensions: request.extensions.clone(),
         }
+    }
+
+    /// Makes a call that has a stream of replies.
+    pub(crate) async fn stream<R: Rpc>(self, message: R) -> Result<Streaming<R::Reply>, Problem> {
+        Ok(Stub::new(self).stream(tonic::Request::new(message)).await?.into_inner())
+    }
+
+    /// Makes a call, and returns its reply.
+    pub(crate) async fn unary<R: UnaryRpc>(self, message: R) -> Result<R::Reply, Problem> {
+        Ok(Stub::new(self).unary(tonic::Request::new(message)).await?.into_inner())
     }
 }
 

@@ -1,6 +1,6 @@
 //! The next occurrences of a definition, with the calendars that it names.
 
-use crate::backend::{Backend, InProcessTransport, run_blocking_with_result};
+use crate::backend::{InProcessTransport, run_blocking_with_result};
 use crate::problem::Problem;
 use sched_core::access::Principal;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, ScheduleError, explain};
@@ -8,14 +8,13 @@ use sched_core::task::{TaskSpec, compile_schedule};
 use sched_core::{Rejection, Timestamp, hash};
 use sched_document::{ScheduleExplanation, next_occurrences};
 use sched_proto::convert::from_wire;
-use sched_proto::rpc::Stub;
 use sched_proto::v1::GetCalendarRequest;
 use std::sync::Arc;
 
 /// Returns up to `count` occurrences after an instant, and a description of the schedule.
 pub(crate) async fn explain_schedule(
-    node: &dyn Backend,
-    (caller, transport): (Principal, InProcessTransport),
+    transport: InProcessTransport,
+    caller: Principal,
     mut spec: TaskSpec,
     after: Timestamp,
     count: u32,
@@ -28,10 +27,10 @@ pub(crate) async fn explain_schedule(
     let mut named = Vec::new();
     for name in &spec.bounds.calendars {
         let request = GetCalendarRequest { namespace: spec.namespace.clone(), name: name.clone() };
-        let reply = Stub::new(transport.clone()).unary(tonic::Request::new(request)).await?;
-        named.push((name.clone(), from_wire::calendar(reply.into_inner().calendar)?));
+        let reply = transport.clone().unary(request).await?;
+        named.push((name.clone(), from_wire::calendar(reply.calendar)?));
     }
-    let zones = node.time_zones();
+    let zones = transport.node.time_zones();
     let search = move || {
         let invalid = |error: ScheduleError| Rejection::invalid("schedule", error.to_string());
         let closed = named.into_iter().map(|(name, calendar)| {
@@ -45,5 +44,5 @@ pub(crate) async fn explain_schedule(
         let meaning = explain(&spec.schedule, &name, &*zones).map_err(invalid)?;
         Ok::<_, Rejection>(ScheduleExplanation::new(&spec.schedule, &recurrence, after, meaning, times))
     };
-    Ok(run_blocking_with_result(node, caller, search).await??)
+    Ok(run_blocking_with_result(&*transport.node, caller, search).await??)
 }

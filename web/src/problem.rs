@@ -1,7 +1,7 @@
 //! Errors as `application/problem+json` (RFC 9457), with the fields of a [`Failure`].
 
 use axum::body::Body;
-use axum::http::{HeaderValue, Response, StatusCode, header};
+use axum::http::{Response, StatusCode, header};
 use axum::response::IntoResponse;
 use sched_core::Rejection;
 use sched_proto::convert::{self, failure_from_status, http_status};
@@ -75,22 +75,19 @@ impl Problem {
 
     /// Returns the problem document.
     pub(crate) fn to_value(&self) -> serde_json::Value {
-        // Texts and numbers can always be written.
-        serde_json::to_value(self.document()).unwrap_or_default()
-    }
-
-    fn document(&self) -> ProblemDocument<'_> {
         let Self { status, failure } = self;
         let code = failure.kind().as_str_name();
-        ProblemDocument {
+        let document = ProblemDocument {
             status: status.as_u16(),
             title: status.canonical_reason().unwrap_or_default(),
-            code: code.strip_prefix("FAILURE_KIND_").unwrap_or(code).to_ascii_lowercase(),
+            code: code.trim_start_matches("FAILURE_KIND_").to_ascii_lowercase(),
             detail: &failure.message,
             field: &failure.field,
             retry_after_ms: Some(failure.retry_after_ms).filter(|ms| *ms > 0),
             existing_task: failure.existing_task,
-        }
+        };
+        // Serializing strings and numbers cannot fail.
+        serde_json::to_value(document).unwrap_or_default()
     }
 }
 
@@ -134,15 +131,9 @@ fn to_failure_kind(code: Code) -> FailureKind {
 impl IntoResponse for Problem {
     fn into_response(self) -> Response<Body> {
         let body = format!("{}\n", self.to_value());
-        let mut response = (self.status, [(header::CONTENT_TYPE, PROBLEM_JSON)], body).into_response();
-        let headers = response.headers_mut();
-        if let Some(seconds) = self.retry_after_s() {
-            headers.insert(header::RETRY_AFTER, seconds.into());
-        }
-        if self.status == StatusCode::UNAUTHORIZED {
-            headers.insert(header::WWW_AUTHENTICATE, HeaderValue::from_static("Bearer"));
-        }
-        response
+        let retry = self.retry_after_s().map(|seconds| [(header::RETRY_AFTER, seconds)]);
+        let challenge = (self.status == StatusCode::UNAUTHORIZED).then_some([(header::WWW_AUTHENTICATE, "Bearer")]);
+        (self.status, [(header::CONTENT_TYPE, PROBLEM_JSON)], retry, challenge, body).into_response()
     }
 }
 

@@ -93,11 +93,11 @@ struct CreateToken {
 /// Creates a token that its user sends with each request. Only this answer contains the token: a repeated request is refused.
 async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult {
     let role = body.role;
+    let name = body.name.unwrap_or_default();
     let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
     let lifetime = body.expires_in.map(|lifetime| lifetime.ms);
     let request = v1::CreateTokenRequest {
-        request: None,
-        name: body.name.clone().unwrap_or_default(),
+        name: name.clone(),
         secret_sha256: secret.hash().0.to_vec().into(),
         role: role.clone(),
         namespaces: body.namespaces,
@@ -112,13 +112,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
     };
     let id = input.call_grpc(request).await?.id;
     let token = Token::new(input.node.fingerprint(), id, secret);
-    Ok(json_response(&NewToken {
-        id,
-        name: body.name.clone().unwrap_or_default(),
-        role,
-        token: token.to_text().to_string(),
-        command: None,
-    }))
+    Ok(json_response(&NewToken { id, name, role, token: token.to_text().to_string(), command: None }))
 }
 
 #[derive(Deserialize, JsonSchema)]

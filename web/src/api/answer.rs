@@ -2,22 +2,16 @@
 
 use super::route::{HandlerResult, ParsedRequest, ResponseKind};
 use crate::problem::Problem;
-use axum::http::{HeaderValue, StatusCode, header};
+use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use sched_proto::v1::FailureKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::{Map, Value};
 
 /// Answers with a document, in one line.
 pub(super) fn json_response<T: Serialize>(value: &T) -> Response {
-    json_response_with_status(StatusCode::OK, value)
-}
-
-/// Answers with a document and a status.
-pub(super) fn json_response_with_status<T: Serialize>(status: StatusCode, value: &T) -> Response {
-    // Documents have only texts as keys, so they can always be written.
-    (status, encoded_json_response(serde_json::to_vec(value).unwrap_or_default())).into_response()
+    // All keys of these documents are strings, so serializing cannot fail.
+    encoded_json_response(serde_json::to_vec(value).unwrap_or_default())
 }
 
 /// Answers with a document that is written already.
@@ -27,13 +21,9 @@ pub(super) fn encoded_json_response(mut body: Vec<u8>) -> Response {
 }
 
 /// Adds the generation of an object as its `ETag`. An object that is gone has none.
-pub(super) fn with_generation_etag(mut response: Response, generation: u64) -> Response {
-    if generation > 0
-        && let Ok(tag) = HeaderValue::try_from(format!("\"{generation}\""))
-    {
-        response.headers_mut().insert(header::ETAG, tag);
-    }
-    response
+pub(super) fn with_generation_etag(response: Response, generation: u64) -> Response {
+    let tag = (generation > 0).then(|| [(header::ETAG, format!("\"{generation}\""))]);
+    (tag, response).into_response()
 }
 
 /// The page of a list that a request asks for.
@@ -48,25 +38,14 @@ pub(super) struct Page {
 }
 
 /// Answers with a page of documents, under the name that the route states. `cursor` is empty for the last one.
-pub(super) fn page_response<T: Serialize>(
-    input: &ParsedRequest,
-    items: impl IntoIterator<Item = T>,
-    cursor: &str,
-) -> HandlerResult {
+pub(super) fn page_response<T: Serialize>(input: &ParsedRequest, items: Vec<T>, cursor: &str) -> HandlerResult {
     let ResponseKind::Page(name, _) = input.route.output else {
         return Err(Problem::new(FailureKind::Internal, "the route has no pages"));
     };
-    let items: Vec<T> = items.into_iter().collect();
     let next = (!cursor.is_empty()).then_some(cursor);
-    let mut page = Map::new();
-    page.insert(name.to_owned(), serde_json::to_value(items).unwrap_or_default());
-    page.insert("next_cursor".to_owned(), next.map_or(Value::Null, Value::from));
-    let mut response = json_response(&page);
-    let link = next.and_then(|cursor| HeaderValue::try_from(next_page_link(input.parts.uri.query(), cursor)).ok());
-    if let Some(link) = link {
-        response.headers_mut().insert(header::LINK, link);
-    }
-    Ok(response)
+    let page = serde_json::json!({ name: serde_json::to_value(items).unwrap_or_default(), "next_cursor": next });
+    let link = next.map(|cursor| [(header::LINK, next_page_link(input.parts.uri.query(), cursor))]);
+    Ok((link, json_response(&page)).into_response())
 }
 
 /// Returns a link to the next page. It is relative, so that it works behind any path prefix.

@@ -10,7 +10,7 @@
 //! Routes that make several calls, stream, or read task documents have handlers.
 
 use super::answer::{Page, json_response, page_response, with_generation_etag};
-use super::route::{BodyKind, HandlerResult, NamespaceParameterUse, ParsedRequest, Route};
+use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route};
 use crate::problem::Problem;
 use axum::http::Method;
 use sched_core::Rejection;
@@ -145,7 +145,7 @@ impl<R: UnaryRpc> PlainRoute<R> {
     }
 
     pub(super) fn namespace(mut self, field: Field<R, String>) -> Self {
-        self.route = self.route.with_namespace_parameter(NamespaceParameterUse::OfNames);
+        self.route = self.route.with_namespace_parameter(NAMESPACE_OF_NAMES);
         self.set(field.of, |input| Ok(input.namespace().to_owned()))
     }
 

@@ -107,31 +107,30 @@ fn transfer_leadership(
     Ok(v1::ChangeMembersRequest { change: Some(Change::HandOver(v1::HandOver { from })) })
 }
 
-/// Returns the texts of a setting's value.
-fn setting_values(key: &str, value: &Value) -> Result<Vec<String>, Problem> {
-    let text = |value: &Value| match value {
-        Value::String(text) => Some(text.clone()),
-        Value::Number(number) => Some(number.to_string()),
-        Value::Bool(flag) => Some(flag.to_string()),
-        _ => None,
-    };
-    let texts = match value {
-        Value::Array(items) => items.iter().map(text).collect(),
-        value => text(value).map(|text| vec![text]),
-    };
-    let problem =
-        || Rejection::invalid(key, "is not a text, a number or a list of them; null returns to the built-in value");
-    texts.ok_or_else(|| problem().into())
+/// Converts the value of a setting, or one item of its list, to a string.
+fn setting_param(key: &str, value: &Value) -> Result<v1::Param, Rejection> {
+    match value {
+        Value::String(text) => Ok(v1::Param::new(key, text)),
+        Value::Number(_) | Value::Bool(_) => Ok(v1::Param::new(key, value.to_string())),
+        _ => Err(Rejection::invalid(
+            key,
+            "is not a text, a number or a list of them; null returns to the built-in value",
+        )),
+    }
 }
 
 /// Reads the settings of the body; `null` returns one to its built-in value.
 fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, Problem> {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
     for (key, value) in &input.fields {
-        if value.is_null() {
-            unset.push(key.clone());
-        } else {
-            set.extend(setting_values(key, value)?.into_iter().map(|text| v1::Param::new(key, text)));
+        match value {
+            Value::Null => unset.push(key.clone()),
+            Value::Array(items) => {
+                for item in items {
+                    set.push(setting_param(key, item)?);
+                }
+            }
+            _ => set.push(setting_param(key, value)?),
         }
     }
     Ok(v1::SetConfigRequest { request: None, set, unset })

@@ -2,7 +2,6 @@
 
 use crate::problem::Problem;
 use axum::http::{HeaderMap, HeaderValue};
-use rand::Rng as _;
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::{Rejection, Timestamp};
 use sched_proto::v1::{CallerKey, ClientKey, RequestKey, request_key};
@@ -30,10 +29,7 @@ impl IdempotencyKey {
     /// The header is empty, too long, or has characters other than printable ASCII.
     pub(super) fn from_headers(headers: &HeaderMap, now: Timestamp) -> Result<Self, Problem> {
         let Some(value) = headers.get(IDEMPOTENCY_KEY) else {
-            return Ok(Self::Made {
-                expires_at: now.plus_millis(REQUEST_TTL_MS).as_millis(),
-                nonce: rand::rng().random(),
-            });
+            return Ok(Self::Made { expires_at: now.plus_millis(REQUEST_TTL_MS).as_millis(), nonce: rand::random() });
         };
         // `to_str` lets tabs pass.
         let text = value.to_str().ok().filter(|text| !text.contains('\t'));

@@ -54,7 +54,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
 }
 
 /// Answers a request whose path has no such method. The router adds the header `Allow`.
-async fn handle_wrong_method(request: Request) -> Response {
+async fn handle_wrong_method(request: Request) -> Problem {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
     // Like the router, this prefers a fixed path such as `/runs/retry` to `/runs/{run}`.
     let is_fixed = table::routes().iter().any(|route| route.path == path);
@@ -62,8 +62,7 @@ async fn handle_wrong_method(request: Request) -> Response {
     let known = table::routes().iter().filter(is_meant);
     let methods: Vec<&str> = known.map(|route| route.method.as_str()).collect();
     let detail = format!("{} is not accepted here; expected {}", request.method(), methods.join(", "));
-    let problem = Problem::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED);
-    problem.into_response()
+    Problem::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
 /// Answers a request to a path that does not exist.

@@ -89,10 +89,7 @@ fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &
         },
     });
     if let Some(schema) = body_schema(route, generator) {
-        let is_required = match &route.body {
-            BodyKind::Fields => !route.fields.required.is_empty(),
-            _ => true,
-        };
+        let is_required = !matches!(route.body, BodyKind::Fields) || !route.fields.required.is_empty();
         let mut content = json!({ "schema": schema });
         if matches!(route.body, BodyKind::Task) {
             content["example"] = json!({ "action": { "sample": "ok" } });
@@ -140,17 +137,17 @@ fn make_nullable(mut schema: Value) -> Value {
 }
 
 fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> {
-    let task = |generator: &mut SchemaGenerator| generator.subschema_for::<Document>().to_value();
+    let mut task = || generator.subschema_for::<Document>().to_value();
     Some(match route.body {
         BodyKind::Nothing => return None,
-        BodyKind::Task => task(generator),
+        BodyKind::Task => task(),
         BodyKind::Patch => json!({
             "type": "object",
             "description": "Changed fields of the TaskDocument; null removes a field",
             "additionalProperties": true,
         }),
-        BodyKind::Tasks => json!({ "type": "array", "items": task(generator), "minItems": 1, "maxItems": 1000 }),
-        BodyKind::TaskSet => json!({ "type": "array", "items": task(generator), "maxItems": 1000 }),
+        BodyKind::Tasks => json!({ "type": "array", "items": task(), "minItems": 1, "maxItems": 1000 }),
+        BodyKind::TaskSet => json!({ "type": "array", "items": task(), "maxItems": 1000 }),
         BodyKind::Settings => json!({
             "type": "object",
             "additionalProperties": { "anyOf": [
@@ -174,33 +171,31 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
 /// Returns the status of an answer without an error.
 fn success_status(route: &Route) -> &'static str {
     match (&route.method, route.path) {
-        (&Method::POST, "/tasks" | "/tasks/{task}/run") => "2XX",
-        (&Method::PUT, "/tasks/{task}") => "2XX",
+        (&Method::POST, "/tasks" | "/tasks/{task}/run") | (&Method::PUT, "/tasks/{task}") => "2XX",
         _ => "200",
     }
 }
 
 fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Value) -> Value {
-    let (kind, schema) = match route.output {
-        ResponseKind::Text(kind) => (kind, json!({ "type": "string" })),
+    let kind = if let ResponseKind::Text(kind) = route.output { kind } else { "application/json" };
+    let schema = match route.output {
+        ResponseKind::Text(_) => json!({ "type": "string" }),
         ResponseKind::One(schema) if matches!(route.body, BodyKind::Tasks) => {
             let result = json!({ "anyOf": [schema(generator), problem] });
             let results = json!({ "type": "array", "items": result, "description": "One for each task, in order" });
-            let batch = json!({ "type": "object", "properties": { "results": results }, "required": ["results"] });
-            ("application/json", batch)
+            json!({ "type": "object", "properties": { "results": results }, "required": ["results"] })
         }
-        ResponseKind::One(schema) => ("application/json", schema(generator).to_value()),
+        ResponseKind::One(schema) => schema(generator).to_value(),
         ResponseKind::Page(name, schema) => {
             let items = schema(generator).to_value();
-            let page = json!({
+            json!({
                 "type": "object",
                 "properties": {
                     (name): { "type": "array", "items": items, "description": "The entries of this page" },
                     "next_cursor": { "type": ["string", "null"], "description": "The `cursor` of the next page" },
                 },
                 "required": [name, "next_cursor"],
-            });
-            ("application/json", page)
+            })
         }
     };
     let mut answer = json!({ "description": "Done", "content": { (kind): { "schema": schema } } });

@@ -1,12 +1,11 @@
 //! The output of a run, as text.
 
 use super::route::{HandlerResult, ParsedRequest, Route, route};
-use crate::problem::Problem;
 use axum::body::Body;
-use axum::http::{HeaderValue, header};
+use axum::http::header;
 use axum::response::IntoResponse;
 use futures::{StreamExt, future, stream};
-use sched_proto::v1::{LogsChunk, LogsRequest};
+use sched_proto::v1::LogsRequest;
 use schemars::JsonSchema;
 use serde::Deserialize;
 
@@ -46,18 +45,12 @@ async fn stream_run_output(input: &ParsedRequest, logs: OutputQuery) -> HandlerR
         follow: logs.follow,
         tail: logs.tail,
     };
-    let mut chunks = input.call_grpc_streaming(request).await?;
-    let first: LogsChunk = chunks.message().await?.unwrap_or_default();
-    let (attempt, offset, is_tail) = (first.attempt, first.offset, first.tail_only);
+    let mut chunks = input.transport().stream(request).await?;
+    let first = chunks.message().await?.unwrap_or_default();
     let rest = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
     let data = stream::once(future::ready(Ok(first.data))).chain(rest);
-    let mut response = Body::from_stream(data).into_response();
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/plain; charset=utf-8"));
-    headers.insert(ATTEMPT_HEADER, attempt.into());
-    headers.insert(OFFSET_HEADER, offset.into());
-    if is_tail {
-        headers.insert(TAIL_ONLY_HEADER, HeaderValue::from_static("true"));
-    }
-    Ok::<_, Problem>(response)
+    let position = [(ATTEMPT_HEADER, u64::from(first.attempt)), (OFFSET_HEADER, first.offset)];
+    let tail_only = first.tail_only.then_some([(TAIL_ONLY_HEADER, "true")]);
+    Ok(([(header::CONTENT_TYPE, "text/plain; charset=utf-8")], position, tail_only, Body::from_stream(data))
+        .into_response())
 }

@@ -22,7 +22,7 @@ use sched_document::request::RequestScope;
 use sched_proto::convert::to_wire;
 use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::metadata::LEADER_ADDRESS_KEY;
-use sched_proto::rpc::{Rpc, Stub, UnaryRpc};
+use sched_proto::rpc::UnaryRpc;
 use sched_proto::v1;
 use schemars::{JsonSchema, SchemaGenerator};
 use serde::de::DeserializeOwned;
@@ -30,7 +30,6 @@ use serde_json::{Map, Value};
 use std::error::Error;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
-use tonic::Streaming;
 
 /// Memory that a value of JSON or YAML takes at most once it is parsed, without its text.
 const PARSED_VALUE_BYTES_MAX: usize = 320;
@@ -60,14 +59,12 @@ pub(super) use route;
 /// Name of the parameter that many routes share.
 const NAMESPACE: &str = "namespace";
 
-/// Meaning of the parameter `namespace`.
-#[derive(Clone, Copy)]
-pub(super) enum NamespaceParameterUse {
-    OfNames,
-    Filter,
-    /// A filter, or the namespace of the parameter `task`.
-    OfTasks,
-}
+/// Help for `namespace` where it qualifies the names in a request.
+pub(super) const NAMESPACE_OF_NAMES: &str = "Namespace of names; `default` by default";
+/// Help for `namespace` where it filters a list.
+pub(super) const NAMESPACE_FILTER: &str = "Only this namespace";
+/// Help for `namespace` where it filters a list, or qualifies the parameter `task`.
+pub(super) const NAMESPACE_OF_TASKS: &str = "Only this namespace; with a name in `task`, the namespace of that name";
 
 /// A route: the router, OpenAPI and the errors about wrong requests come from it.
 pub(super) struct Route {
@@ -118,10 +115,6 @@ pub(super) enum ResponseKind {
     Text(&'static str),
 }
 
-fn generate_schema<T: JsonSchema>(generator: &mut SchemaGenerator) -> schemars::Schema {
-    generator.subschema_for::<T>()
-}
-
 impl Route {
     /// Describes a route without parameters and body. A task in its path brings the parameter `namespace`.
     pub(super) fn new(method: Method, path: &'static str, calls: &'static [Call], summary: &'static str) -> Self {
@@ -134,10 +127,10 @@ impl Route {
             fields: Schema::default(),
             body: BodyKind::Nothing,
             compares: false,
-            output: ResponseKind::One(generate_schema::<()>),
+            output: ResponseKind::One(SchemaGenerator::subschema_for::<()>),
             handler: Box::new(|_| Box::pin(async { Ok(StatusCode::NOT_IMPLEMENTED.into_response()) })),
         };
-        if path.contains("{task}") { route.with_namespace_parameter(NamespaceParameterUse::OfNames) } else { route }
+        if path.contains("{task}") { route.with_namespace_parameter(NAMESPACE_OF_NAMES) } else { route }
     }
 
     /// Sets the handler, which responds with a document of the type `T`.
@@ -145,7 +138,7 @@ impl Route {
         self,
         handler: impl Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync + 'static,
     ) -> Self {
-        Self { handler: Box::new(handler), output: ResponseKind::One(generate_schema::<T>), ..self }
+        Self { handler: Box::new(handler), output: ResponseKind::One(SchemaGenerator::subschema_for::<T>), ..self }
     }
 
     /// Adds the fields of a request struct as parameters of the query, unless the path has them.
@@ -156,12 +149,7 @@ impl Route {
     }
 
     /// Adds the parameter `namespace`.
-    pub(super) fn with_namespace_parameter(mut self, meaning: NamespaceParameterUse) -> Self {
-        let help = match meaning {
-            NamespaceParameterUse::OfNames => "Namespace of names; `default` by default",
-            NamespaceParameterUse::Filter => "Only this namespace",
-            NamespaceParameterUse::OfTasks => "Only this namespace; with a name in `task`, the namespace of that name",
-        };
+    pub(super) fn with_namespace_parameter(mut self, help: &str) -> Self {
         let field = serde_json::json!({ "type": "string", "description": help });
         self.query.fields.insert(NAMESPACE.to_owned(), field);
         self
@@ -182,18 +170,16 @@ impl Route {
     }
 
     /// Answers with pages of documents, under this name.
-    pub(super) fn with_paged_response(self, name: &'static str) -> Self {
-        let output = match self.output {
-            ResponseKind::One(schema) | ResponseKind::Page(_, schema) => ResponseKind::Page(name, schema),
-            text @ ResponseKind::Text(_) => text,
-        };
-        Self { output, ..self }
+    pub(super) fn with_paged_response(mut self, name: &'static str) -> Self {
+        if let ResponseKind::One(schema) = self.output {
+            self.output = ResponseKind::Page(name, schema);
+        }
+        self
     }
 
     /// Answers with text.
     pub(super) fn with_text_response(self, content_type: &'static str) -> Self {
-        let output = ResponseKind::Text(content_type);
-        Self { output, ..self }
+        Self { output: ResponseKind::Text(content_type), ..self }
     }
 
     /// Whether it changes something.
@@ -203,45 +189,28 @@ impl Route {
 
     /// Whether it has this path. A name in braces stands for any part.
     pub(super) fn matches_path(&self, path: &str) -> bool {
-        let (mut own, mut given) = (self.path.split('/'), path.split('/'));
-        loop {
-            match (own.next(), given.next()) {
-                (None, None) => return true,
-                (Some(own), Some(given)) if own == given || (own.starts_with('{') && !given.is_empty()) => {}
-                _ => return false,
-            }
-        }
+        let fits = |(own, given): (&str, &str)| own == given || (own.starts_with('{') && !given.is_empty());
+        let (own, given) = (self.path.split('/'), path.split('/'));
+        own.clone().count() == given.clone().count() && own.zip(given).all(fits)
     }
-}
 
-impl Route {
     /// Answers a request to a route.
     pub(super) async fn handle_request(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
         let now = node.now();
-        let key = match self.is_mutating() {
-            true => IdempotencyKey::from_headers(request.headers(), now).map(Some),
-            false => Ok(None),
-        };
-        let key = match key {
+        let key = match self.is_mutating().then(|| IdempotencyKey::from_headers(request.headers(), now)).transpose() {
             Ok(key) => key,
             Err(problem) => return problem.into_response(),
         };
-        let header = key.as_ref().and_then(IdempotencyKey::to_header_value);
+        let echoed_key = key.as_ref().and_then(IdempotencyKey::to_header_value).map(|key| [(IDEMPOTENCY_KEY, key)]);
         let answer = match self.parse_request(node.clone(), request, key, now).await {
             Ok(input) => (self.handler)(input).await,
             Err(problem) => Err(problem),
         };
-        let mut response = answer.unwrap_or_else(Problem::into_response);
-        let headers = response.headers_mut();
-        if let Some(key) = header {
-            headers.insert(IDEMPOTENCY_KEY, key);
-        }
-        if let Some(Ok(leader)) = node.leader_address().map(HeaderValue::try_from) {
-            headers.insert(LEADER_ADDRESS_KEY, leader);
-        }
-        headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-        response
+        let leader = node
+            .leader_address()
+            .and_then(|address| Some([(LEADER_ADDRESS_KEY, HeaderValue::try_from(address).ok()?)]));
+        let fixed = [(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
+        (echoed_key, leader, fixed, answer).into_response()
     }
 
     async fn parse_request(
@@ -357,9 +326,13 @@ fn parse_problem(error: sched_document::ParseError) -> Problem {
     Rejection::invalid(field, error.problem).into()
 }
 
-fn parse_json(parts: &Parts, bytes: &[u8]) -> Result<Value, Problem> {
+fn parse_json_object(parts: &Parts, bytes: &[u8]) -> Result<Map<String, Value>, Problem> {
     check_json_type(parts)?;
-    serde_json::from_slice(bytes).map_err(|error| Problem::malformed("body", format!("is not JSON: {error}")))
+    match serde_json::from_slice(bytes) {
+        Ok(Value::Object(fields)) => Ok(fields),
+        Ok(_) => Err(Rejection::invalid("body", "is not a JSON object; expected for example {}").into()),
+        Err(error) => Err(Problem::malformed("body", format!("is not JSON: {error}"))),
+    }
 }
 
 /// Reads task documents, as JSON or YAML.
@@ -455,10 +428,7 @@ impl ParsedRequest {
     /// Takes the fields or the documents from a body.
     fn parse_body(&mut self, bytes: &[u8]) -> Result<(), Problem> {
         let is_empty = bytes.trim_ascii().is_empty();
-        let object = || match parse_json(&self.parts, bytes)? {
-            Value::Object(fields) => Ok(fields),
-            _ => Err(Problem::from(Rejection::invalid("body", "is not a JSON object; expected for example {}"))),
-        };
+        let object = || parse_json_object(&self.parts, bytes);
         match self.route.body {
             BodyKind::Nothing if is_empty => {}
             BodyKind::Unparsed => {}
@@ -513,14 +483,11 @@ impl ParsedRequest {
 
     /// Makes a call. A change without a key of its own gets that of the HTTP request.
     pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
-        let request = tonic::Request::new(request.with_request_key(|| self.key.to_request_key("")));
-        Ok(Stub::new(InProcessTransport::new(&self.node, &self.parts)).unary(request).await?.into_inner())
+        self.transport().unary(request.with_request_key(|| self.key.to_request_key(""))).await
     }
 
-    /// Makes a call that has a stream of replies.
-    pub(super) async fn call_grpc_streaming<R: Rpc>(&self, request: R) -> Result<Streaming<R::Reply>, Problem> {
-        let stub = Stub::new(InProcessTransport::new(&self.node, &self.parts));
-        Ok(stub.stream(tonic::Request::new(request)).await?.into_inner())
+    pub(super) fn transport(&self) -> InProcessTransport {
+        InProcessTransport::new(&self.node, &self.parts)
     }
 
     /// Returns the task of the path, as a message has it.

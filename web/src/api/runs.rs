@@ -1,12 +1,13 @@
 //! Routes of runs.
 
 use super::answer::{Page, json_response};
-use super::call::call;
-use super::route::{HandlerResult, NamespaceParameterUse, ParsedRequest, Route, route};
+use super::call::{PlainRoute, call};
+use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
 use super::wait::WaitQuery;
 use crate::problem::Problem;
 use sched_document::request::{ListRuns, ResolveLostRun};
-use sched_proto::v1::{self, explain_request, wait_request::Subject};
+use sched_proto::v1::wait_request::Subject;
+use sched_proto::v1::{self, explain_request};
 use schemars::JsonSchema;
 use serde::Serialize;
 use serde_json::Value;
@@ -19,7 +20,7 @@ pub(super) fn routes() -> Vec<Route> {
         call!(GET "/runs" ListRunsRequest, "Lists runs by due time, newest first")
             .query_struct(list_request)
             .pages("runs")
-            .with_namespace_parameter(NamespaceParameterUse::OfTasks),
+            .with_namespace_parameter(NAMESPACE_OF_TASKS),
         route!(GET "/runs/{run}" [GetRun, Wait] get(query: WaitQuery) => v1::GetRunReply,
             "Reads a run, for example 42:3"),
         call!(GET "/runs/{run}/explain" ExplainRequest, "Explains the state of a run")
@@ -35,17 +36,15 @@ pub(super) fn routes() -> Vec<Route> {
                 Ok(v1::ResolveRequest { resolution: body.resolution(), ..Default::default() })
             })
             .document(),
-        call!(POST "/runs/retry" ChangeRunsRequest,
-            "Gives all matching runs new attempts, up to 1000 at a time; failed ones by default")
-        .query_struct(|input, filter| bulk_request(input, filter, v1::RunChange::Retry))
-        .view(bulk_result)
-        .query::<Page>()
-        .with_namespace_parameter(NamespaceParameterUse::OfTasks),
-        call!(POST "/runs/cancel" ChangeRunsRequest, "Cancels all matching runs, up to 1000 at a time")
-            .query_struct(|input, filter| bulk_request(input, filter, v1::RunChange::Cancel))
-            .view(bulk_result)
-            .query::<Page>()
-            .with_namespace_parameter(NamespaceParameterUse::OfTasks),
+        change_matching(
+            call!(POST "/runs/retry" ChangeRunsRequest,
+                "Gives all matching runs new attempts, up to 1000 at a time; failed ones by default"),
+            v1::RunChange::Retry,
+        ),
+        change_matching(
+            call!(POST "/runs/cancel" ChangeRunsRequest, "Cancels all matching runs, up to 1000 at a time"),
+            v1::RunChange::Cancel,
+        ),
     ]
 }
 
@@ -59,9 +58,7 @@ fn list_request(input: &ParsedRequest, mut filter: ListRuns) -> Result<v1::ListR
 async fn get(input: &ParsedRequest, wait: WaitQuery) -> HandlerResult {
     let run = input.path_run()?;
     wait.until_ended(input, Subject::Run(run)).await?;
-    let request = v1::GetRunRequest { run: Some(run) };
-    let reply = input.call_grpc(request).await?;
-    Ok(json_response(&reply))
+    Ok(json_response(&input.call_grpc(v1::GetRunRequest { run: Some(run) }).await?))
 }
 
 /// Result of a change of all runs that match a filter.
@@ -84,14 +81,17 @@ struct SkippedRun {
     problem: Value,
 }
 
-fn bulk_request(
-    input: &ParsedRequest,
-    filter: ListRuns,
-    change: v1::RunChange,
-) -> Result<v1::ChangeRunsRequest, Problem> {
-    let Page { limit, cursor } = input.query()?;
-    let filter = Some(v1::ListRunsRequest { limit, cursor, ..list_request(input, filter)? });
-    Ok(v1::ChangeRunsRequest { change: change.into(), filter, ..Default::default() })
+/// Completes a route that applies `change` to one page of the runs that match its query.
+fn change_matching(route: PlainRoute<v1::ChangeRunsRequest>, change: v1::RunChange) -> Route {
+    route
+        .query_struct(move |input, filter| {
+            let Page { limit, cursor } = input.query()?;
+            let filter = Some(v1::ListRunsRequest { limit, cursor, ..list_request(input, filter)? });
+            Ok(v1::ChangeRunsRequest { change: change.into(), filter, ..Default::default() })
+        })
+        .view(bulk_result)
+        .query::<Page>()
+        .with_namespace_parameter(NAMESPACE_OF_TASKS)
 }
 
 /// Returns the reply with each failure as a problem document, which only HTTP has.

@@ -1,15 +1,16 @@
 //! Routes of tasks.
 
-use super::answer::{json_response, json_response_with_status, page_response, with_generation_etag};
+use super::answer::{json_response, page_response, with_generation_etag};
 use super::call::call;
 use super::key::IdempotencyKey;
-use super::route::{BodyKind, HandlerResult, NamespaceParameterUse, ParsedRequest, Precondition, Route, route};
+use super::route::{
+    BodyKind, HandlerResult, NAMESPACE_FILTER, NAMESPACE_OF_NAMES, ParsedRequest, Precondition, Route, route,
+};
 use super::wait::WaitQuery;
-use crate::backend::InProcessTransport;
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
-use axum::http::{HeaderValue, StatusCode, header};
-use axum::response::Response;
+use axum::http::{StatusCode, header};
+use axum::response::{IntoResponse, Response};
 use sched_core::ids::TaskRef;
 use sched_core::session::ACTION_KIND_QUEUE_PREFIX;
 use sched_core::task::{PolicySpec, ScheduleKind};
@@ -21,7 +22,8 @@ use sched_proto::convert::to_wire;
 use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
 use sched_proto::show::{decode_task_spec, format_run_id};
 use sched_proto::v1::apply_request::Definition;
-use sched_proto::v1::{self, FailureKind, explain_request, submit_result, wait_request::Subject};
+use sched_proto::v1::wait_request::Subject;
+use sched_proto::v1::{self, FailureKind, explain_request, submit_result};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
@@ -37,14 +39,14 @@ pub(super) fn routes() -> Vec<Route> {
         call!(GET "/tasks" ListTasksRequest, "Lists tasks by ascending id")
             .query_struct(|input, filter: ListTasks| Ok(filter.to_message(&input.request_scope())?))
             .pages("tasks")
-            .with_namespace_parameter(NamespaceParameterUse::Filter),
+            .with_namespace_parameter(NAMESPACE_FILTER),
         route!(POST "/tasks" [Submit] submit(query: SubmitQuery) => v1::TaskReply, "Accepts a task")
-            .with_namespace_parameter(NamespaceParameterUse::OfNames)
+            .with_namespace_parameter(NAMESPACE_OF_NAMES)
             .with_body_kind(BodyKind::Task),
         // Not below `/tasks`, where any word can be the name of a task.
         route!(POST "/batch" [SubmitMany] submit_batch(query: SubmitQuery) => v1::TaskReply,
             "Accepts a list of up to 1000 tasks, each on its own")
-        .with_namespace_parameter(NamespaceParameterUse::OfNames)
+        .with_namespace_parameter(NAMESPACE_OF_NAMES)
         .with_body_kind(BodyKind::Tasks),
         route!(GET "/tasks/{task}" [GetTask, Wait] get(query: WaitQuery) => TaskDetails, "Reads a task, by id or name"),
         route!(PUT "/tasks/{task}" [Apply] put => AppliedTaskView,
@@ -53,7 +55,7 @@ pub(super) fn routes() -> Vec<Route> {
         .with_preconditions(),
         route!(PUT "/apps/{app}/tasks" [ApplyApp] put_app_tasks(query: AppVersion) => v1::ApplyAppReply,
             "Replaces the recurring tasks of an application, once all its workers have this version")
-        .with_namespace_parameter(NamespaceParameterUse::OfNames)
+        .with_namespace_parameter(NAMESPACE_OF_NAMES)
         .with_body_kind(BodyKind::TaskSet),
         route!(PATCH "/tasks/{task}" [Apply] patch => AppliedTaskView,
             "Changes the fields that the body names, and removes those that are null")
@@ -153,11 +155,7 @@ fn build_submit_request(task: &Task, key: &IdempotencyKey, index: Option<usize>)
 }
 
 fn created_response<T: Serialize>(location: String, value: &T) -> Response {
-    let mut response = json_response_with_status(StatusCode::CREATED, value);
-    if let Ok(location) = HeaderValue::try_from(location) {
-        response.headers_mut().insert(header::LOCATION, location);
-    }
-    response
+    (StatusCode::CREATED, [(header::LOCATION, location)], json_response(value)).into_response()
 }
 
 #[derive(Deserialize, JsonSchema)]
@@ -255,7 +253,6 @@ async fn put_app_tasks(input: &ParsedRequest, AppVersion { version }: AppVersion
 
 async fn patch(input: &ParsedRequest) -> HandlerResult {
     let request = v1::ApplyRequest {
-        request: None,
         definition: Some(Definition::Patch(Value::Object(input.fields.clone()).to_string())),
         ..Default::default()
     };
@@ -294,7 +291,7 @@ fn triggered_response(_: &ParsedRequest, reply: v1::RunReply) -> HandlerResult {
     Ok(match reply.run {
         Some(run) => created_response(format!("../../runs/{}", format_run_id(run)), &reply),
         // It waits in the spool until the scheduler is started.
-        None => json_response_with_status(StatusCode::ACCEPTED, &reply),
+        None => (StatusCode::ACCEPTED, json_response(&reply)).into_response(),
     })
 }
 
@@ -316,19 +313,17 @@ async fn list_occurrence_outcomes(
     let before = request.before_unix_ms;
     let outcomes = input.call_grpc(request).await?;
     let mut lines = fetch_task(input).await?.ledger;
-    let mut readings = 1;
+    let mut runs = Vec::new();
     // Lines and runs are read separately. A line that was written between the two reads would leave a gap in the list.
-    let runs = loop {
+    for _ in 0..LEDGER_READS_MAX {
         let request = v1::ListRunsRequest { task: Some(input.path_task()), limit, ..v1::ListRunsRequest::default() };
-        let runs = input.call_grpc(request).await?.runs;
+        runs = input.call_grpc(request).await?.runs;
         let now = fetch_task(input).await?.ledger;
-        let is_done = now == lines || readings == LEDGER_READS_MAX;
-        lines = now;
-        if is_done {
-            break runs;
+        if now == lines {
+            break;
         }
-        readings += 1;
-    };
+        lines = now;
+    }
     page_response(input, list_occurrences_newest_first(runs, lines, &outcomes, before), "")
 }
 
@@ -351,6 +346,5 @@ async fn list_next_occurrences(input: &ParsedRequest, next: NextOccurrencesQuery
     let count = next.count.unwrap_or(OCCURRENCES_DEFAULT);
     let after =
         Time::optional_unix_ms(&next.after, "after", &input.request_scope())?.map_or(input.now, Timestamp::from_millis);
-    let caller = (input.principal, InProcessTransport::new(&input.node, &input.parts));
-    Ok(json_response(&explain_schedule(&*input.node, caller, spec, after, count).await?))
+    Ok(json_response(&explain_schedule(input.transport(), input.principal, spec, after, count).await?))
 }

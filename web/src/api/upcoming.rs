@@ -2,7 +2,7 @@
 
 use super::answer::{Page, page_response};
 use super::call::call;
-use super::route::{HandlerResult, NamespaceParameterUse, ParsedRequest, Route, route};
+use super::route::{HandlerResult, NAMESPACE_FILTER, ParsedRequest, Route, route};
 use crate::problem::Problem;
 use sched_document::request::{InstantOrAge, Label, Time};
 use sched_proto::v1::{self, MinutesRequest, TimelineRequest};
@@ -19,7 +19,7 @@ pub(super) fn routes() -> Vec<Route> {
             .list("minutes", |reply| [reply.past, reply.ahead].concat()),
         route!(GET "/upcoming" [Timeline] list_upcoming_starts(query: UpcomingQuery, query: Page) => v1::TimelineTask,
             "Lists upcoming runs within a range of time; at most 14 days")
-        .with_namespace_parameter(NamespaceParameterUse::Filter)
+        .with_namespace_parameter(NAMESPACE_FILTER)
         .with_paged_response("tasks"),
         call!(GET "/groups" ListGroupsRequest, "Lists groups whose capacity is in use").pages("groups"),
     ]

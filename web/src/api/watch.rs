@@ -3,9 +3,9 @@
 //! A client that was disconnected sends the id of its last event (`Last-Event-ID`, which browsers do by themselves), and any node continues from
 //! there.
 
-use super::route::{HandlerResult, NamespaceParameterUse, ParsedRequest, Route, route};
+use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderValue, header};
+use axum::http::header;
 use axum::response::IntoResponse;
 use futures::StreamExt;
 use sched_document::request::Label;
@@ -25,7 +25,7 @@ pub(super) fn routes() -> Vec<Route> {
     vec![
         route!(GET "/watch" [Watch] watch(query: WatchQuery) => String,
             "Sends changes of tasks and runs as they happen")
-        .with_namespace_parameter(NamespaceParameterUse::OfTasks)
+        .with_namespace_parameter(NAMESPACE_OF_TASKS)
         .with_text_response("text/event-stream"),
     ]
 }
@@ -62,13 +62,10 @@ async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
         namespace: scope.namespace_filter(task),
         task: task.and_then(|task| scope.parse_task_ref(task)),
     };
-    let events = input.call_grpc_streaming(request).await?;
+    let events = input.transport().stream(request).await?;
     // An error ends the response. The client connects again, and learns the reason.
-    let mut response = Body::from_stream(events.map(|event| event.map(encode_event))).into_response();
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("text/event-stream"));
-    headers.insert(BUFFERING_HEADER, HeaderValue::from_static("no"));
-    Ok(response)
+    let body = Body::from_stream(events.map(|event| event.map(encode_event)));
+    Ok(([(header::CONTENT_TYPE, "text/event-stream")], [(BUFFERING_HEADER, "no")], body).into_response())
 }
 
 /// Writes an event for clients that do not follow the standard. Many forget the id of an event without data, so each event has some. Others

@@ -12,12 +12,11 @@ use super::runs::{self, group_hash, parse_instant};
 use super::session::{CsrfToken, with_cookie};
 use super::task::fetch_task;
 use super::visit::{PageContent, PageRequest, ZONE_COOKIE, read_form};
-use super::{error_page_response, redirect, tasks};
+use super::{redirect, tasks};
 use crate::problem::Problem;
 use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
 use askama::Template;
 use axum::body::Body;
-use axum::extract::Request;
 use axum::response::Response;
 use futures::{StreamExt, stream};
 use sched_proto::convert::is_retryable;
@@ -61,7 +60,8 @@ enum ActionKind {
 }
 
 /// The subject of an action.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, strum::AsRefStr)]
+#[strum(serialize_all = "lowercase")]
 enum ActionTargetKind {
     Task,
     Run,
@@ -71,84 +71,59 @@ enum ActionTargetKind {
     Queue,
 }
 
-/// A verb with its name in forms, its subject, its result message, and its confirmation question if it cannot be undone.
-type ActionSpec = (ActionKind, &'static str, ActionTargetKind, &'static str, Option<(&'static str, &'static str)>);
+/// An action, with its name in forms and its messages.
+struct ActionSpec {
+    kind: ActionKind,
+    name: &'static str,
+    target: ActionTargetKind,
+    /// End of the result message, as in "3 tasks paused".
+    done: &'static str,
+    /// Question and consequence that the user must confirm, if the action cannot be undone.
+    confirmation: Option<(&'static str, &'static str)>,
+}
 
-const ACTION_SPECS: [ActionSpec; 20] = [
-    (ActionKind::Run, "run", Task, "started", None),
-    (ActionKind::Pause, "pause", Task, "paused", None),
-    (ActionKind::Resume, "resume", Task, "resumed", None),
-    (
-        ActionKind::Dequeue,
-        "dequeue",
-        Task,
-        "dequeued",
-        Some(("Dequeue", "There are no further starts, and no way to resume. Runs in progress continue.")),
-    ),
-    (ActionKind::Move, "move", Task, "moved", None),
-    (ActionKind::Backfill, "backfill", Task, "started for the missed times", None),
-    (
-        ActionKind::History,
-        "history",
-        Task,
-        "without its history",
-        Some(("Delete the history of", "All ended runs with their output, and the ledger lines, are deleted.")),
-    ),
-    (ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry", Run, "retried", None),
-    (
-        ActionKind::Runs(RunChange::Cancel, Resolution::Unspecified),
-        "cancel",
-        Run,
-        "cancelled",
-        Some(("Cancel", "All processes are ended. Later starts stay as planned.")),
-    ),
-    (ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed", None),
-    (ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished", None),
-    (ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again", None),
-    (ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed", None),
-    (ActionKind::RetryQueue, "retry-queue", Queue, "retried", None),
-    (
-        ActionKind::DismissQueue,
-        "dismiss-queue",
-        Queue,
-        "dismissed",
-        Some(("Dismiss the failed jobs of", "They no longer count as failures. Their runs stay on the page Runs.")),
-    ),
-    (ActionKind::Drain, "drain", Worker, "drained", None),
-    (ActionKind::Undrain, "undrain", Worker, "given runs again", None),
-    (ActionKind::Start, "start", Scheduler, "started", None),
-    (
-        ActionKind::Shutdown,
-        "shutdown",
-        Scheduler,
-        "shut down",
-        Some(("Shut down", "No task starts until the scheduler is started again. Runs in progress continue.")),
-    ),
-    (
-        ActionKind::ClearSpool,
-        "clear-spool",
-        Scheduler,
-        "rid of all waiting operations",
-        Some(("Clear the spool of", "Operations that were accepted and wait are deleted, new tasks among them.")),
-    ),
-];
+const fn spec(kind: ActionKind, name: &'static str, target: ActionTargetKind, done: &'static str) -> ActionSpec {
+    ActionSpec { kind, name, target, done, confirmation: None }
+}
 
-impl ActionTargetKind {
-    fn as_str(self) -> &'static str {
-        match self {
-            Task => "task",
-            Run => "run",
-            Worker => "worker",
-            Queue => "queue",
-            Scheduler => "scheduler",
-            Self::Problem => "problem",
-        }
+impl ActionSpec {
+    const fn confirm(self, question: &'static str, consequence: &'static str) -> Self {
+        Self { confirmation: Some((question, consequence)), ..self }
     }
 }
 
+const ACTION_SPECS: [ActionSpec; 20] = [
+    spec(ActionKind::Run, "run", Task, "started"),
+    spec(ActionKind::Pause, "pause", Task, "paused"),
+    spec(ActionKind::Resume, "resume", Task, "resumed"),
+    spec(ActionKind::Dequeue, "dequeue", Task, "dequeued")
+        .confirm("Dequeue", "There are no further starts, and no way to resume. Runs in progress continue."),
+    spec(ActionKind::Move, "move", Task, "moved"),
+    spec(ActionKind::Backfill, "backfill", Task, "started for the missed times"),
+    spec(ActionKind::History, "history", Task, "without its history")
+        .confirm("Delete the history of", "All ended runs with their output, and the ledger lines, are deleted."),
+    spec(ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry", Run, "retried"),
+    spec(ActionKind::Runs(RunChange::Cancel, Resolution::Unspecified), "cancel", Run, "cancelled")
+        .confirm("Cancel", "All processes are ended. Later starts stay as planned."),
+    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed"),
+    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished"),
+    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again"),
+    spec(ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed"),
+    spec(ActionKind::RetryQueue, "retry-queue", Queue, "retried"),
+    spec(ActionKind::DismissQueue, "dismiss-queue", Queue, "dismissed")
+        .confirm("Dismiss the failed jobs of", "They no longer count as failures. Their runs stay on the page Runs."),
+    spec(ActionKind::Drain, "drain", Worker, "drained"),
+    spec(ActionKind::Undrain, "undrain", Worker, "given runs again"),
+    spec(ActionKind::Start, "start", Scheduler, "started"),
+    spec(ActionKind::Shutdown, "shutdown", Scheduler, "shut down")
+        .confirm("Shut down", "No task starts until the scheduler is started again. Runs in progress continue."),
+    spec(ActionKind::ClearSpool, "clear-spool", Scheduler, "rid of all waiting operations")
+        .confirm("Clear the spool of", "Operations that were accepted and wait are deleted, new tasks among them."),
+];
+
 /// An action as a form asks for it.
 struct Action {
-    entry: ActionSpec,
+    spec: ActionSpec,
     /// Tasks, runs or workers.
     items: Vec<String>,
     /// Where the next step continues, if there are more items.
@@ -160,16 +135,9 @@ struct Action {
 }
 
 /// Carries out the action of a form.
-pub(super) async fn handle_action(visit: PageRequest, body: Body) -> Response {
-    let response = process_action_form(&visit, body).await;
-    response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
-}
-
-async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
-    let form = read_form(body).await?;
-    let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
-    let back = return_path(&form);
-    let Some(action) = Action::from_form(visit, &form, key).await? else {
+pub(super) async fn submit(visit: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Response, Problem> {
+    let back = return_path(form);
+    let Some(action) = Action::from_form(visit, form, key).await? else {
         return Ok(visit.redirect(&back, false, "Unknown action."));
     };
     if action.items.is_empty() {
@@ -182,27 +150,37 @@ async fn process_action_form(visit: &PageRequest, body: Body) -> Result<Response
     if let Some(question) = action.confirmation_question() {
         return show_confirmation(visit, &action, question, &back).await;
     }
-    let outcome = match action.entry.0 {
+    let outcome = match action.spec.kind {
         ActionKind::Runs(change, resolution) => match action.change_runs(visit, change, resolution).await {
             Ok(outcome) => outcome,
             Err(problem) => return Ok(visit.redirect(&back, false, &problem.failure.message)),
         },
         _ => action.execute(visit).await,
     };
+    let heading = format!("{} {}", format_count(outcome.done, action.spec.target.as_ref()), action.spec.done);
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
         let anchor = match action.items.as_slice() {
             // The row that the button was in.
-            [item] if matches!(action.entry.2, Task | Run) => {
+            [item] if matches!(action.spec.target, Task | Run) => {
                 format!("{back}#{item}")
             }
             _ => back,
         };
-        return Ok(visit.redirect(&anchor, true, &outcome.text(&action)));
+        let message = if outcome.done == 1 { outcome.last } else { format!("{heading}.") };
+        return Ok(visit.redirect(&anchor, true, &message));
     }
     if let ([(item, problem)], 0) = (outcome.skipped.as_slice(), outcome.done) {
         return Ok(visit.redirect(&back, false, &format!("{item}: {problem}")));
     }
-    show_result(visit, &action, &outcome, &back)
+    let page = ResultPage {
+        heading,
+        skipped_count: format_number(outcome.skipped.len() as u64),
+        skipped: outcome.skipped.into_iter().take(SKIPPED_ITEMS_LISTED_MAX).collect(),
+        has_more: !action.cursor.is_empty(),
+        fields: action.resubmit_fields(&action.cursor),
+        back: &back,
+    };
+    Ok(visit.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
 }
 
 /// Returns the page that a form is on. Only pages of the dashboard are taken.
@@ -216,23 +194,20 @@ fn return_path(form: &Fields) -> String {
 impl Action {
     /// Reads an action and finds its items. Returns `None` for an unknown one.
     async fn from_form(visit: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Option<Self>, Problem> {
-        let mut words = form.get("do").split_whitespace();
-        let mut word = words.next().unwrap_or_default();
-        let is_all = word == "all";
-        if is_all {
-            word = words.next().unwrap_or_default();
-        }
-        let Some(entry) = ACTION_SPECS.into_iter().find(|(_, name, ..)| *name == word) else {
+        let mut words = form.get("do").split_whitespace().peekable();
+        let is_all = words.next_if_eq(&"all").is_some();
+        let word = words.next().unwrap_or_default();
+        let Some(spec) = ACTION_SPECS.into_iter().find(|spec| spec.name == word) else {
             return Ok(None);
         };
         let mut fields = form.clone();
         // `backfill 42 FROM TO` names the range, too.
         let named: Vec<&str> = words.collect();
-        if let (ActionKind::Backfill, [_, from, to]) = (entry.0, named.as_slice()) {
+        if let (ActionKind::Backfill, [_, from, to]) = (spec.kind, named.as_slice()) {
             fields = fields.with("from", from).with("to", to);
         }
         let until = Instant::now() + RETRY_TIMEOUT;
-        let (items, cursor) = match (is_all, entry.2) {
+        let (items, cursor) = match (is_all, spec.target) {
             (_, Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
             (true, Task) => retry_until(until, || find_matching_tasks(visit, form)).await?,
             (true, _) => retry_until(until, || find_matching_runs(visit, form)).await?,
@@ -243,16 +218,15 @@ impl Action {
                 None => (form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(), String::new()),
             },
         };
-        Ok(Some(Self { entry, items, cursor, fields, key, until }))
+        Ok(Some(Self { spec, items, cursor, fields, key, until }))
     }
 
     /// Returns the confirmation question, unless the user has confirmed this number of items.
     fn confirmation_question(&self) -> Option<(&'static str, &'static str)> {
         let sure = self.fields.get("sure");
         // The number of the first step also holds for the following ones.
-        let is_sure =
-            sure == self.items.len().to_string() || (!sure.is_empty() && !self.fields.get("cursor").is_empty());
-        self.entry.4.filter(|_| !is_sure)
+        let is_sure = sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
+        self.spec.confirmation.filter(|_| !is_sure)
     }
 
     /// Changes all runs in one call.
@@ -262,7 +236,7 @@ impl Action {
         change: RunChange,
         resolution: Resolution,
     ) -> Result<Outcome, Problem> {
-        let (_, name, _, done, _) = self.entry;
+        let ActionSpec { name, done, .. } = self.spec;
         let request = v1::ChangeRunsRequest {
             request: self.key.step_request_key(name),
             change: change.into(),
@@ -270,8 +244,7 @@ impl Action {
             runs: self.items.iter().map(|item| parse_run_id(item)).collect::<Result<_, _>>()?,
             filter: None,
         };
-        let call = || async { visit.grpc_client().change_runs(request.clone()).await };
-        let reply = retry_until(self.until, call).await?.into_inner();
+        let reply = retry_until(self.until, || visit.send(request.clone())).await?;
         let skipped = |v1::RejectedRun { run, failure }| {
             (format_run_id(run.unwrap_or_default()), failure.unwrap_or_default().message)
         };
@@ -306,16 +279,14 @@ impl Action {
 
     /// Makes one call. Returns what happened, in words.
     async fn execute_item(&self, visit: &PageRequest, item: &str) -> Result<String, Problem> {
-        let (verb, name, _, done, _) = self.entry;
-        let request = self.key.step_request_key(&format!("{name} {item}"));
-        let task = || task_ref_by_id(item.parse().unwrap_or(0));
+        let ActionSpec { kind, name, done, .. } = self.spec;
+        let key = self.key.step_request_key(&format!("{name} {item}"));
+        let task = task_ref_by_id(item.parse().unwrap_or(0));
         let fields = &self.fields;
         let at = |field: &str| parse_instant(field, fields.get(field), &visit.clock);
-        let mut scheduler = visit.grpc_client();
-        let reply = match verb {
+        let reply = match kind {
             ActionKind::Run => {
-                let call = v1::TriggerRequest { request, task: task(), params: Vec::new() };
-                let run = scheduler.trigger(call).await?.into_inner().run;
+                let run = visit.send(v1::TriggerRequest { request: key, task, params: Vec::new() }).await?.run;
                 return Ok(match run {
                     Some(run) => format!("Run {} was created.", format_run_id(run)),
                     None => "It runs when the scheduler is started.".to_owned(),
@@ -323,20 +294,16 @@ impl Action {
             }
             ActionKind::Pause => {
                 let call = v1::PauseRequest {
-                    request,
-                    task: task(),
+                    request: key,
+                    task,
                     until_unix_ms: at("until")?,
                     note: fields.get("note").to_owned(),
                 };
-                scheduler.pause(call).await?.into_inner().name
+                visit.send(call).await?.name
             }
-            ActionKind::Resume => {
-                let call = v1::ResumeRequest { request, task: task() };
-                scheduler.resume(call).await?.into_inner().name
-            }
+            ActionKind::Resume => visit.send(v1::ResumeRequest { request: key, task }).await?.name,
             ActionKind::Dequeue => {
-                let call = v1::DequeueRequest { request, task: task(), kill: false };
-                let reply = scheduler.dequeue(call).await?.into_inner();
+                let reply = visit.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
                 if !reply.dependents.is_empty() {
                     let (name, others) = (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
                     return Ok(format!("{name}: {done}. These tasks depended on it: {others}."));
@@ -346,25 +313,25 @@ impl Action {
             ActionKind::Move => {
                 let start = at("at")?.ok_or_else(|| Problem::malformed("at", "Choose the new start first."))?;
                 let call = v1::MoveRequest {
-                    request,
-                    task: task(),
+                    request: key,
+                    task,
                     start: Some(v1::move_request::Start::AtUnixMs(start)),
                     ..v1::MoveRequest::default()
                 };
-                scheduler.r#move(call).await?.into_inner().name
+                visit.send(call).await?.name
             }
             ActionKind::Backfill => {
                 let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
                     return Err(Problem::malformed("from", "Choose the first and the last start to run."));
                 };
                 let call = v1::BackfillRequest {
-                    request,
-                    task: task(),
+                    request: key,
+                    task,
                     from_unix_ms: from,
                     to_unix_ms: to,
                     ..v1::BackfillRequest::default()
                 };
-                let reply = scheduler.backfill(call).await?.into_inner();
+                let reply = visit.send(call).await?;
                 let created = format_count(reply.runs.len() as u64, "run");
                 return Ok(match reply.left_out {
                     0 => format!("{created} created."),
@@ -372,46 +339,47 @@ impl Action {
                 });
             }
             ActionKind::History => {
-                let call = v1::DeleteHistoryRequest { request, task: task(), ..v1::DeleteHistoryRequest::default() };
-                let deleted = scheduler.delete_history(call).await?.into_inner();
+                let deleted = visit
+                    .send(v1::DeleteHistoryRequest { request: key, task, ..v1::DeleteHistoryRequest::default() })
+                    .await?;
                 return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
             }
             ActionKind::Runs(..) => return Err(Problem::malformed("do", "Runs are changed together.")),
             ActionKind::Dismiss => {
                 let (namespace, id) = split_namespace(item);
-                scheduler.dismiss_problem(v1::DismissProblemRequest { request, namespace, id }).await?;
+                visit.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
                 return Ok("The problem is dismissed.".to_owned());
             }
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
-                let ((namespace, queue), retry) = (split_namespace(item), verb == ActionKind::RetryQueue);
-                let call = v1::SettleQueueRequest { request, namespace, queue, retry };
-                let jobs = scheduler.settle_queue(call).await?.into_inner().jobs;
+                let ((namespace, queue), retry) = (split_namespace(item), kind == ActionKind::RetryQueue);
+                let jobs = visit.send(v1::SettleQueueRequest { request: key, namespace, queue, retry }).await?.jobs;
                 return Ok(format!("{} {done}.", format_count(jobs, "job")));
             }
             ActionKind::Drain => {
-                let call =
-                    v1::DrainWorkerRequest { request, worker: item.to_owned(), note: fields.get("note").to_owned() };
-                scheduler.drain_worker(call).await?;
+                visit
+                    .send(v1::DrainWorkerRequest {
+                        request: key,
+                        worker: item.to_owned(),
+                        note: fields.get("note").to_owned(),
+                    })
+                    .await?;
                 None
             }
             ActionKind::Undrain => {
-                let worker = item.to_owned();
-                let call = v1::UndrainWorkerRequest { request, worker };
-                scheduler.undrain_worker(call).await?;
+                visit.send(v1::UndrainWorkerRequest { request: key, worker: item.to_owned() }).await?;
                 None
             }
             ActionKind::Start => {
-                scheduler.start(v1::StartRequest { request }).await?;
+                visit.send(v1::StartRequest { request: key }).await?;
                 None
             }
             ActionKind::Shutdown => {
                 let message = format!("by {} in the dashboard", visit.access.name);
-                scheduler.shutdown(v1::ShutdownRequest { request, message }).await?;
+                visit.send(v1::ShutdownRequest { request: key, message }).await?;
                 None
             }
             ActionKind::ClearSpool => {
-                let call = v1::ClearSpoolRequest { request };
-                let removed = scheduler.clear_spool(call).await?.into_inner().removed;
+                let removed = visit.send(v1::ClearSpoolRequest { request: key }).await?.removed;
                 return Ok(format!("{} deleted.", format_count(removed, "operation")));
             }
         };
@@ -420,14 +388,11 @@ impl Action {
     }
 
     /// Returns the fields with which the form is sent again.
-    fn resubmit_fields(&self, cursor: &str) -> Vec<Field> {
+    fn resubmit_fields<'a>(&'a self, cursor: &'a str) -> Vec<(&'a str, &'a str)> {
         let own = ["key", "proof", "back", "sure", "cursor"];
-        let fields = self.fields.iter().filter(|(name, _)| !own.contains(name));
-        let field = |(name, value): (&str, &str)| Field { name: name.to_owned(), value: value.to_owned() };
-        let mut fields: Vec<Field> = fields.map(field).collect();
+        let mut fields: Vec<_> = self.fields.iter().filter(|(name, _)| !own.contains(name)).collect();
         if !cursor.is_empty() {
-            fields.push(field(("cursor", cursor)));
-            fields.push(field(("sure", self.fields.get("sure"))));
+            fields.extend([("cursor", cursor), ("sure", self.fields.get("sure"))]);
         }
         fields
     }
@@ -439,12 +404,12 @@ fn split_namespace(item: &str) -> (String, String) {
 }
 
 /// Repeats a call while the cluster cannot answer it, up to a deadline.
-pub(super) async fn retry_until<T, E: Into<Problem>, F: Future<Output = Result<T, E>>>(
+pub(super) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
     until: Instant,
     call: impl Fn() -> F,
 ) -> Result<T, Problem> {
     loop {
-        match call().await.map_err(E::into) {
+        match call().await {
             Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < until => {
                 let asked = Duration::from_millis(problem.failure.retry_after_ms);
                 tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
@@ -463,7 +428,7 @@ async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<
         cursor: form.get("cursor").to_owned(),
         ..tasks::build_list_request(&filter)
     };
-    let reply = visit.grpc_client().list_tasks(request).await?.into_inner();
+    let reply = visit.send(request).await?;
     let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
     Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
 }
@@ -473,10 +438,10 @@ async fn find_matching_runs(visit: &PageRequest, form: &Fields) -> Result<(Vec<S
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = parse_instant("until", filter.get("until"), &visit.clock)?.unwrap_or(i64::MAX);
     let mut request = runs::build_list_request(&filter, &visit.clock)?;
-    if !form.get("cursor").is_empty() {
+    if form.has("cursor") {
         form.get("cursor").clone_into(&mut request.cursor);
     }
-    let reply = visit.grpc_client().list_runs(request).await?.into_inner();
+    let reply = visit.send(request).await?;
     let reason = form.get("reason");
     let matching = reply.runs.iter().filter(|run| {
         let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
@@ -496,37 +461,14 @@ struct Outcome {
     skipped: Vec<(String, String)>,
 }
 
-impl Outcome {
-    fn text(&self, action: &Action) -> String {
-        let (_, _, subject, done, _) = action.entry;
-        match self.done {
-            1 => self.last.clone(),
-            all => format!("{} {done}.", format_count(all, subject.as_str())),
-        }
-    }
-}
-
-struct Field {
-    name: String,
-    value: String,
-}
-
 #[derive(Template)]
 #[template(path = "confirm.html")]
 struct ConfirmPage<'a> {
     question: String,
     lines: Vec<String>,
-    fields: Vec<Field>,
-    asks_number: bool,
+    fields: Vec<(&'a str, &'a str)>,
     number: usize,
-    button: String,
     back: &'a str,
-}
-
-/// Returns the task, by its name.
-async fn fetch_task_name(visit: &PageRequest, task: &str) -> String {
-    let found = fetch_task(visit, task).await.ok().and_then(|reply| reply.task);
-    found.as_ref().map_or_else(|| format!("task {task}"), task_name)
 }
 
 /// Asks for confirmation of an action that cannot be undone.
@@ -536,75 +478,50 @@ async fn show_confirmation(
     (question, consequence): (&str, &str),
     back: &str,
 ) -> Result<Response, Problem> {
-    let (all, subject) = (action.items.len(), action.entry.2);
+    let (all, subject) = (action.items.len(), action.spec.target);
     let what = match (action.items.as_slice(), subject) {
-        ([item], Task) => fetch_task_name(visit, item).await,
+        ([item], Task) => {
+            let found = fetch_task(visit, item).await.unwrap_or_default().task;
+            found.as_ref().map_or_else(|| format!("task {item}"), task_name)
+        }
         ([item], Run) => format!("run {item}"),
         ([item], Queue) => split_namespace(item).1,
         ([item], _) => item.clone(),
-        _ => format_count(all as u64, subject.as_str()),
+        _ => format_count(all as u64, subject.as_ref()),
     };
     let mut lines = vec![consequence.to_owned()];
     if !action.cursor.is_empty() {
         lines.push(format!("These are the first {}. The others follow step by step.", format_number(all as u64)));
     }
     let page = ConfirmPage {
-        question: format!("{question} {what}?"),
+        question: format!("{question} {what}"),
         lines,
         fields: action.resubmit_fields(""),
-        asks_number: all > TYPED_CONFIRMATION_THRESHOLD,
         number: all,
-        button: format!("{question} {what}"),
         back,
     };
-    Ok(visit.respond_with(&PageContent::new(&page.question, &page)?, &action.key, back))
+    Ok(visit.respond_with(&PageContent::new(&format!("{}?", page.question), &page)?, &action.key, back))
 }
 
 #[derive(Template)]
 #[template(path = "result.html")]
 struct ResultPage<'a> {
     heading: String,
-    summary: String,
-    skipped: Vec<Field>,
+    skipped_count: String,
+    skipped: Vec<(String, String)>,
     has_more: bool,
-    fields: Vec<Field>,
+    fields: Vec<(&'a str, &'a str)>,
     back: &'a str,
 }
 
-/// Shows the result of one step, and offers the next one.
-fn show_result(visit: &PageRequest, action: &Action, outcome: &Outcome, back: &str) -> Result<Response, Problem> {
-    let (_, _, subject, done, _) = action.entry;
-    let skipped = outcome.skipped.len();
-    let heading = format!("{} {done}", format_count(outcome.done, subject.as_str()));
-    let mut summary = vec![heading.clone()];
-    if skipped > 0 {
-        summary.push(format!("{} skipped", format_number(skipped as u64)));
-    }
-    let has_more = !action.cursor.is_empty();
-    if has_more {
-        summary.push("there are more".to_owned());
-    }
-    let lines = outcome.skipped.iter().take(SKIPPED_ITEMS_LISTED_MAX);
-    let page = ResultPage {
-        heading,
-        summary: format!("{}.", summary.join(", ")),
-        skipped: lines.map(|(name, value)| Field { name: name.clone(), value: value.clone() }).collect(),
-        has_more,
-        fields: action.resubmit_fields(&action.cursor),
-        back,
-    };
-    Ok(visit.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, back))
-}
-
 /// Remembers the viewer's time zone, and returns to the page.
-pub(super) async fn set_time_zone(request: Request) -> Result<Response, Problem> {
-    let form = read_form(request.into_body()).await?;
+pub(super) async fn set_time_zone(body: Body) -> Result<Response, Problem> {
+    let form = read_form(body).await?;
     let back = return_path(&form);
     let (page, query) = back.split_once('?').unwrap_or((&back, ""));
     let fields = Fields::parse(query.as_bytes()).with("tz", "");
     // Written as a field, so that every name is valid in a cookie.
-    let name = Fields::default().with(form.get("tz"), "1").to_query();
-    let name = name.strip_suffix("=1").unwrap_or_default();
+    let name: String = form_urlencoded::byte_serialize(form.get("tz").as_bytes()).collect();
     let cookie = format!("{ZONE_COOKIE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
     Ok(with_cookie(redirect(&fields.to_url(page)), cookie))
 }
@@ -627,7 +544,7 @@ mod tests {
     #[test]
     fn irreversible_action_requires_confirming_item_count() {
         let action = |verb: &str, items: usize, fields: &str| Action {
-            entry: ACTION_SPECS.into_iter().find(|(_, name, ..)| *name == verb).unwrap(),
+            spec: ACTION_SPECS.into_iter().find(|spec| spec.name == verb).unwrap(),
             items: vec![String::new(); items],
             cursor: String::new(),
             fields: Fields::parse(fields.as_bytes()),

@@ -38,11 +38,9 @@ pub(super) async fn get(request: Request) -> Response {
         Some("app.js") => ("text/javascript; charset=utf-8", SCRIPT),
         _ => ("image/svg+xml", ICON),
     };
-    let mut response = respond(StatusCode::OK, request.headers(), kind, text.to_owned());
-    // The link has the version.
-    let kept = HeaderValue::from_static("public, max-age=31536000, immutable");
-    response.headers_mut().insert(header::CACHE_CONTROL, kept);
-    response
+    // Browsers may cache the file forever, because its URL contains the version.
+    let kept = [(header::CACHE_CONTROL, "public, max-age=31536000, immutable")];
+    (kept, respond(StatusCode::OK, request.headers(), kind, text.to_owned())).into_response()
 }
 
 /// Returns a response, compressed if the browser can read that.
@@ -63,14 +61,14 @@ pub(super) fn respond(status: StatusCode, request: &HeaderMap, kind: &'static st
 
 /// Adds the security headers to a response of the dashboard.
 pub(super) async fn add_security_headers(mut response: Response) -> Response {
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_SECURITY_POLICY, HeaderValue::from_static(CONTENT_POLICY));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
-    headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("same-origin"));
-    headers.insert(header::VARY, HeaderValue::from_static("accept-encoding, cookie"));
-    let private = HeaderValue::from_static("private, no-cache");
-    headers.entry(header::CACHE_CONTROL).or_insert(private);
-    response
+    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("private, no-cache"));
+    let headers = [
+        (header::CONTENT_SECURITY_POLICY, CONTENT_POLICY),
+        (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
+        (header::REFERRER_POLICY, "same-origin"),
+        (header::VARY, "accept-encoding, cookie"),
+    ];
+    (headers, response).into_response()
 }
 
 #[cfg(test)]

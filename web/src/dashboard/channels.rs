@@ -1,12 +1,10 @@
 //! The page of channels: where alerts go.
 
-use super::error_page_response;
 use super::fields::Fields;
 use super::session::CsrfToken;
-use super::visit::{PageContent, PageRequest, read_form};
+use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
-use axum::body::Body;
 use axum::response::Response;
 use sched_core::call::Call;
 use sched_core::channel::Format;
@@ -27,37 +25,31 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 }
 
 /// Carries out a form of the page.
-pub(super) async fn change(visit: PageRequest, body: Body) -> Response {
-    let read = read_form(body).await.and_then(|form| Ok((CsrfToken::from_form(&visit.parts.headers, &form)?, form)));
-    let (is_good, message) = match read {
-        Ok((key, form)) => {
-            execute(&visit, &key, &form).await.unwrap_or_else(|problem| (false, problem.failure.message))
-        }
-        Err(problem) => return error_page_response(&visit, &problem),
-    };
+pub(super) async fn submit(visit: &PageRequest, form: &Fields, key: &CsrfToken) -> Response {
+    let (is_good, message) = execute(visit, key, form).await.unwrap_or_else(|problem| (false, problem.failure.message));
     visit.redirect("channels", is_good, &message)
 }
 
 /// Returns whether the action went well, and what happened.
 async fn execute(visit: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<(bool, String), Problem> {
-    let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name").trim()));
-    let (mut scheduler, name) = (visit.grpc_client(), channel.to_owned());
-    let request = key.step_request_key(&format!("{verb} {channel}"));
+    let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name")));
+    let name = channel.to_owned();
+    let step_key = key.step_request_key(&format!("{verb} {channel}"));
     match verb {
         "set" => {
-            let (address, format) = (form.get("address").trim().to_owned(), form.get("format").to_owned());
-            scheduler.set_channel(v1::SetChannelRequest { request, name, address, format }).await?;
-            if !form.get("default").is_empty() {
+            let (address, format) = (form.get("address").to_owned(), form.get("format").to_owned());
+            visit.send(v1::SetChannelRequest { request: step_key, name, address, format }).await?;
+            if form.has("default") {
                 set_default(visit, key, channel, true).await?;
             }
         }
         "use" | "unuse" => set_default(visit, key, channel, verb == "use").await?,
         "delete" => {
-            scheduler.delete_channel(v1::DeleteChannelRequest { request, name }).await?;
+            visit.send(v1::DeleteChannelRequest { request: step_key, name }).await?;
             return Ok((true, format!("{channel} is deleted.")));
         }
         "test" => {
-            let test = scheduler.test_channel(v1::TestChannelRequest { name }).await?.into_inner();
+            let test = visit.send(v1::TestChannelRequest { name }).await?;
             let verdict = if test.accepted { "has accepted" } else { "has not accepted" };
             return Ok((test.accepted, format!("{channel} {verdict} the test message: {}", test.answer)));
         }
@@ -76,6 +68,6 @@ async fn set_default(visit: &PageRequest, key: &CsrfToken, name: &str, is_defaul
         set: Vec::from_iter((!names.is_empty()).then(|| v1::Param::new(NOTIFY, names.join(",")))),
         unset: Vec::from_iter(names.is_empty().then(|| NOTIFY.to_owned())),
     };
-    visit.grpc_client().set_config(call).await?;
+    visit.send(call).await?;
     Ok(())
 }

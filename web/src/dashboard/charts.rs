@@ -19,7 +19,7 @@ struct Path(String);
 
 impl Path {
     /// Adds a rectangle.
-    fn add_rectangle(&mut self, (x, y): (i64, i64), (width, height): (i64, i64)) {
+    fn add_rectangle(&mut self, x: i64, y: i64, width: i64, height: i64) {
         // Writing into a text cannot fail.
         let _ = write!(self.0, "M{x} {y}h{width}v{height}h-{width}z");
     }
@@ -38,29 +38,25 @@ pub(super) fn draw_history_strip(marks: &[i32]) -> String {
     if marks.is_empty() {
         return "<span class=\"muted\">not yet</span>".to_owned();
     }
+    // Outcome, class, word, and the top and height of its bars.
     let kinds = [
-        (Mark::Finished, "ok", "finished"),
-        (Mark::Failed, "no", "failed"),
-        (Mark::Missed, "out", "missed"),
-        (Mark::Skipped, "skip-mark", "skipped"),
-        (Mark::Cancelled, "open", "cancelled"),
+        (Mark::Finished, "ok", "finished", 3, 12),
+        (Mark::Failed, "no", "failed", 0, 18),
+        (Mark::Missed, "out", "missed", 13, 5),
+        (Mark::Skipped, "skip-mark", "skipped", 8, 2),
+        (Mark::Cancelled, "open", "cancelled", 4, 10),
     ];
-    let mut paths = kinds.map(|_| Path::default());
-    let mut counts = kinds.map(|_| 0_u64);
-    // The newest one is at the right, in the same place for each task.
-    let first = 16_i64.saturating_sub(i64::try_from(marks.len()).unwrap_or(0)).max(0);
-    for (place, mark) in (first..).zip(marks.iter().rev()) {
-        let Some(kind) = kinds.iter().position(|(known, ..)| *known as i32 == *mark) else {
-            continue;
-        };
-        let x = place * 6;
-        let (y, height) = [(3, 12), (0, 18), (13, 5), (8, 2), (4, 10)][kind];
-        paths[kind].add_rectangle((x, y), (4, height));
-        counts[kind] += 1;
-    }
+    // The strip is aligned to the right, so the newest outcome is in the same place for each task.
+    let first = 16_usize.saturating_sub(marks.len()) as i64;
     let mut drawn = String::new();
     let mut words = Vec::new();
-    for ((path, times), (_, class, word)) in paths.iter().zip(counts).zip(kinds) {
+    for (kind, class, word, y, height) in kinds {
+        let mut path = Path::default();
+        let mut times = 0;
+        for (place, _) in (first..).zip(marks.iter().rev()).filter(|(_, mark)| **mark == kind as i32) {
+            path.add_rectangle(place * 6, y, 4, height);
+            times += 1;
+        }
         drawn.push_str(&path.to_svg(class));
         if times > 0 {
             words.push(format!("{times} {word}"));
@@ -96,35 +92,35 @@ struct BarTotals {
     failed: u64,
     expected: u64,
     /// Minutes without a leader.
-    gaps: u32,
+    gaps: u64,
 }
 
-const MINUTE_MS: i64 = 60_000;
+pub(super) const MINUTE_MS: i64 = 60_000;
+pub(super) const DAY_MS: i64 = 86_400_000;
 /// Maximum number of bars in a chart.
 const BARS_MAX: u64 = 96;
 
 /// Draws starts and failures of each few minutes, and after now the expected starts. Minutes without a leader are bars of full height.
-pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &ViewerClock, up: &str) -> String {
+pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &ViewerClock) -> String {
     let minutes = (range.length() / MINUTE_MS).unsigned_abs().max(1);
     let per_step = minutes.div_ceil(BARS_MAX);
     let steps = minutes.div_ceil(per_step);
     let mut bars = vec![BarTotals::default(); usize::try_from(steps).unwrap_or(1)];
     let step_ms = MINUTE_MS * per_step.cast_signed();
-    let place = |at: i64| usize::try_from((at - range.from).div_euclid(step_ms)).ok();
+    // An instant outside the range gets an index that has no bar.
+    let place = |at: i64| usize::try_from((at - range.from).div_euclid(step_ms)).unwrap_or(usize::MAX);
     // Nothing is known about the time before the first minute.
     let mut next = None;
     let add_gaps = |bars: &mut [BarTotals], from: Option<i64>, to: i64| {
-        let mut missing = from.unwrap_or(to);
-        while missing < to {
-            if let Some(bar) = place(missing).and_then(|place| bars.get_mut(place)) {
+        for missing in (from.unwrap_or(to)..to).step_by(MINUTE_MS as usize) {
+            if let Some(bar) = bars.get_mut(place(missing)) {
                 bar.gaps += 1;
             }
-            missing += MINUTE_MS;
         }
     };
     for minute in &reply.past {
         let at = minute.begins_unix_ms;
-        if let Some(bar) = place(at).and_then(|place| bars.get_mut(place)) {
+        if let Some(bar) = bars.get_mut(place(at)) {
             bar.started += minute.started.iter().copied().map(u64::from).sum::<u64>();
             bar.failed += u64::from(minute.failed);
         }
@@ -134,7 +130,7 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     // The totals of a minute are written in the next one.
     add_gaps(&mut bars, next, clock.now.min(range.to).saturating_sub(2 * MINUTE_MS));
     for minute in &reply.ahead {
-        if let Some(bar) = place(minute.begins_unix_ms).and_then(|place| bars.get_mut(place)) {
+        if let Some(bar) = bars.get_mut(place(minute.begins_unix_ms)) {
             bar.expected += minute.expected;
         }
     }
@@ -144,16 +140,16 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
         // The smallest value can still be seen.
         i64::try_from(value.saturating_mul(HEIGHT).div_ceil(most)).unwrap_or(0)
     };
-    let [mut started, mut failed, mut gaps, mut expected] = [(); 4].map(|()| Path::default());
+    let [mut started, mut failed, mut gaps, mut expected] = <[Path; 4]>::default();
     let bottom = HEIGHT.cast_signed();
     for (bar, x) in bars.iter().zip((0..).step_by(4)) {
         for (path, value) in [(&mut started, bar.started), (&mut failed, bar.failed), (&mut expected, bar.expected)] {
             if value > 0 {
-                path.add_rectangle((x, bottom - height(value)), (3, height(value)));
+                path.add_rectangle(x, bottom - height(value), 3, height(value));
             }
         }
         if bar.gaps > 0 {
-            gaps.add_rectangle((x, 0), (4, bottom));
+            gaps.add_rectangle(x, 0, 4, bottom);
         }
     }
     let sum = |of: fn(&BarTotals) -> u64| bars.iter().map(of).sum::<u64>();
@@ -165,9 +161,9 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
             format_number(sum(|bar| bar.failed))
         ));
     }
-    let without: u32 = bars.iter().map(|bar| bar.gaps).sum();
+    let without = sum(|bar| bar.gaps);
     if without > 0 {
-        words.push(format!("{} without a leader", format_count(without.into(), "minute")));
+        words.push(format!("{} without a leader", format_count(without, "minute")));
     }
     let all_expected = sum(|bar| bar.expected);
     if all_expected > 0 {
@@ -187,9 +183,19 @@ pub(super) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
         words.join("; "),
         draw_value_axis(most, format_number),
         steps * 4,
-        draw_time_axis(range, clock, up),
+        draw_time_axis(range, clock),
         draw_legend(&format!("Runs per {unit}"), drawn.map(|(_, class, word)| (*class, *word)))
     )
+}
+
+/// Returns the index of the histogram bucket that holds the 99th percentile, or `None` if all buckets are empty.
+pub(super) fn p99_bucket(mut counts: impl Iterator<Item = u64> + Clone) -> Option<usize> {
+    let all: u64 = counts.clone().sum();
+    let mut seen = 0;
+    counts.position(|count| {
+        seen += count;
+        seen > 0 && seen >= all - all / 100
+    })
 }
 
 /// Returns the next number that is easy to read on an axis.
@@ -221,7 +227,7 @@ fn draw_dense_band(class: &str, (x, width): (i64, i64)) -> String {
 }
 
 /// Draws the times below a chart. Each links to the timeline of its part of the range.
-pub(super) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> String {
+pub(super) fn draw_time_axis(range: Range, clock: &ViewerClock) -> String {
     let minutes = range.length() / MINUTE_MS;
     let step = LABEL_STEP_MINUTES.into_iter().find(|step| minutes / step <= LABELS_MAX);
     let step = step.unwrap_or(2880) * MINUTE_MS;
@@ -241,7 +247,7 @@ pub(super) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> Str
         }
         let _ = write!(
             labels,
-            "<a href=\"{up}timeline?from={start}&amp;to={end}\"><text x=\"{}.{}%\" y=\"12\">{text}</text></a>",
+            "<a href=\"timeline?from={start}&amp;to={end}\"><text x=\"{}.{}%\" y=\"12\">{text}</text></a>",
             x / 10,
             x % 10
         );
@@ -250,49 +256,48 @@ pub(super) fn draw_time_axis(range: Range, clock: &ViewerClock, up: &str) -> Str
 }
 
 /// Draws the past and future runs of a task in a range.
-pub(super) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64, up: &str) -> String {
-    let [mut finished, mut alive, mut cancelled, mut expected] = [(); 4].map(|()| Path::default());
+pub(super) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64) -> String {
+    let [mut finished, mut alive, mut cancelled, mut expected] = <[Path; 4]>::default();
     let (mut failed, mut dense) = (String::new(), String::new());
     let usual = i64::try_from(task.usual_ms.unwrap_or(0)).unwrap_or(0);
     let part = |from: i64, to: i64| {
         let x = range.x_position(from);
         (x, (range.x_position(to) - x).max(3))
     };
-    let shown = u32::try_from(task.runs.len()).unwrap_or(u32::MAX);
-    if task.ended > shown {
+    if task.ended as usize > task.runs.len() {
         // Too many to tell them apart: a band up to the first one that is drawn.
         let first = task.runs.last().map_or(now, |run| run.scheduled_at_unix_ms);
-        let (x, width) = part(range.from, first);
-        dense += &draw_dense_band("past", (x, width));
+
+        dense += &draw_dense_band("past", part(range.from, first));
     }
     for run in &task.runs {
         let from = run.scheduled_at_unix_ms;
         let (x, width) = part(from, run.ended_at_unix_ms.unwrap_or(now));
         match run.state() {
-            v1::RunState::Finished => finished.add_rectangle((x, 8), (width, 10)),
+            v1::RunState::Finished => finished.add_rectangle(x, 8, width, 10),
             v1::RunState::Failed => {
                 let mut path = Path::default();
-                path.add_rectangle((x, 4), (width, 18));
+                path.add_rectangle(x, 4, width, 18);
                 let _ = write!(
                     failed,
-                    "<a href=\"{up}runs/{}:{}\" tabindex=\"-1\">{}</a>",
+                    "<a href=\"runs/{}:{}\" tabindex=\"-1\">{}</a>",
                     run.task,
                     run.number,
                     path.to_svg("no")
                 );
             }
-            v1::RunState::Terminated => cancelled.add_rectangle((x, 8), (width, 10)),
-            _ => alive.add_rectangle((x, 10), (width, 6)),
+            v1::RunState::Terminated => cancelled.add_rectangle(x, 8, width, 10),
+            _ => alive.add_rectangle(x, 10, width, 6),
         }
     }
     for at in &task.ahead_unix_ms {
         let (x, width) = part(*at, at.saturating_add(usual));
-        expected.add_rectangle((x, 8), (width, 10));
+        expected.add_rectangle(x, 8, width, 10);
     }
     if task.more_ahead {
         let last = task.ahead_unix_ms.last().copied().unwrap_or(now);
-        let (x, width) = part(last, range.to);
-        dense += &draw_dense_band("future", (x, width));
+
+        dense += &draw_dense_band("future", part(last, range.to));
     }
     let line = match range.from < now && now < range.to {
         true => format!("<path class=\"now\" d=\"M{} 0v26\"/>", range.x_position(now)),
@@ -410,7 +415,7 @@ mod tests {
             ..v1::MinutesReply::default()
         };
         let range = Range { from: 0, to: HOUR };
-        let drawn = draw_starts_chart(&reply, range, &clock(15 * MINUTE_MS), "");
+        let drawn = draw_starts_chart(&reply, range, &clock(15 * MINUTE_MS));
         let words = "6 starts, 1 failed; 2 minutes without a leader; 8 starts expected";
         assert!(drawn.contains(words), "{drawn}");
         assert!(drawn.contains(">8</text>") && drawn.contains(">4</text>"), "{drawn}");
@@ -443,7 +448,7 @@ mod tests {
             usual_ms: Some(HOUR.unsigned_abs()),
             ..v1::TimelineTask::default()
         };
-        let drawn = draw_timeline_row(&task, Range { from: 0, to: 4 * HOUR }, 2 * HOUR, "");
+        let drawn = draw_timeline_row(&task, Range { from: 0, to: 4 * HOUR }, 2 * HOUR);
         assert!(drawn.contains("runs/42:2\" tabindex=\"-1\"><path class=\"no\" d=\"M250 4h125v18h-125z\""), "{drawn}");
         assert!(drawn.contains("class=\"ok\" d=\"M0 8h3v10h-3z\""), "{drawn}");
         assert!(drawn.contains("class=\"ahead\" d=\"M750 8h250v10h-250z\""), "{drawn}");
@@ -466,8 +471,8 @@ mod tests {
             [Range { from: 0, to: 0 }, Range { from: i64::MIN, to: i64::MIN }, Range { from: 0, to: 14 * 24 * HOUR }]
         {
             let task = v1::TimelineTask { ahead_unix_ms: vec![i64::MAX], ..v1::TimelineTask::default() };
-            draw_timeline_row(&task, range, 0, "");
-            draw_starts_chart(&v1::MinutesReply::default(), range, &clock(0), "");
+            draw_timeline_row(&task, range, 0);
+            draw_starts_chart(&v1::MinutesReply::default(), range, &clock(0));
         }
     }
 }

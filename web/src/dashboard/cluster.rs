@@ -1,7 +1,6 @@
 //! The cluster page: problems, nodes and settings.
 
-use super::format::{ViewerClock, escape, format_count, format_number};
-use super::now::fetch_status;
+use super::format::{escape, format_count, format_number, name_first};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -18,22 +17,13 @@ const AUDIT_OBJECTS_SHOWN_MAX: usize = 5;
 struct Page {
     is_bad: bool,
     headline: String,
-    checked: String,
-    findings: Vec<HealthCheckFinding>,
+    check: v1::CheckReply,
     may_manage: bool,
     is_shut_down: bool,
     tables: Vec<Table>,
 }
 
-struct HealthCheckFinding {
-    kind: &'static str,
-    area: String,
-    text: String,
-    advice: String,
-}
-
 struct Table {
-    id: &'static str,
     name: &'static str,
     /// HTML.
     note: String,
@@ -41,25 +31,24 @@ struct Table {
     /// HTML of the cells.
     rows: Vec<Vec<String>>,
     empty: &'static str,
-    /// Buttons below the table, as HTML.
-    actions: String,
+    /// Whether the button that clears the spool is shown below the table.
+    may_clear: bool,
 }
 
 impl Table {
     fn new<const N: usize>(
-        (id, name): (&'static str, &'static str),
+        name: &'static str,
         columns: [&'static str; N],
         rows: impl IntoIterator<Item = [String; N]>,
         empty: &'static str,
     ) -> Self {
         Self {
-            id,
             name,
             note: String::new(),
             columns: columns.into(),
             rows: rows.into_iter().map(Into::into).collect(),
             empty,
-            actions: String::new(),
+            may_clear: false,
         }
     }
 
@@ -68,22 +57,12 @@ impl Table {
     }
 }
 
-fn state_badge(text: &str, kind: &str) -> String {
+pub(super) fn state_badge(text: &str, kind: &str) -> String {
     format!("<span class=\"state {kind}\">{}</span>", escape(text))
 }
 
-/// Returns a button, if the caller may press it.
-fn button(may: bool, action: &str, subject: &str, text: &str) -> String {
-    if !may {
-        return String::new();
-    }
-    let value = escape(&format!("{action} {subject}"));
-    format!("<button name=\"do\" value=\"{}\">{text}</button>", value.trim_end())
-}
-
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let (status, check) = tokio::try_join!(fetch_status(visit), run_quick_check(visit))?;
-    let clock = &visit.clock;
+    let (status, check) = tokio::try_join!(visit.read_from_leader(v1::StatusRequest {}), run_quick_check(visit))?;
     let tables = [
         Some(nodes_table(&status)),
         omit_if_denied(groups_table(visit).await)?,
@@ -91,23 +70,18 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         omit_if_denied(calendars_table(visit).await)?,
         omit_if_denied(settings_table(visit).await)?,
         // The newest lines matter, and reading them needs a leader.
-        if visit.is_allowed(Call::Audit) { omit_if_denied(audit_table(visit, clock).await)? } else { None },
+        if visit.is_allowed(Call::Audit) { omit_if_denied(audit_table(visit).await)? } else { None },
     ];
-    let findings: Vec<_> = check.findings.into_iter().map(to_finding).collect();
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
     let page = Page {
-        is_bad: findings.iter().any(|finding| !finding.kind.is_empty()) || !visit.is_confirmed || is_shut_down,
-        headline: match (visit.is_confirmed, findings.len() as u64, is_shut_down) {
+        is_bad: check.findings.iter().any(is_serious) || !visit.is_confirmed || is_shut_down,
+        headline: match (visit.is_confirmed, check.findings.len() as u64, is_shut_down) {
             (false, ..) => "The cluster was not checked, because no quorum answers.".to_owned(),
             (_, _, true) => format!("The scheduler is shut down, and starts nothing. {}", status.shutdown_message),
             (_, 0, _) => "All is well.".to_owned(),
             (_, findings, _) => format!("{}.", format_count(findings, "finding")),
         },
-        checked: match check.summary.as_str() {
-            "" => String::new(),
-            summary => format!("Checked: {summary}. The command schedcli check looks deeper."),
-        },
-        findings,
+        check,
         may_manage: visit.is_allowed(Call::Shutdown),
         is_shut_down,
         tables: tables.into_iter().flatten().collect(),
@@ -127,19 +101,11 @@ async fn run_quick_check(visit: &PageRequest) -> Result<v1::CheckReply, Problem>
     if !visit.is_confirmed {
         return Ok(v1::CheckReply::default());
     }
-    Ok(visit.grpc_client().check(v1::CheckRequest { quick: true }).await?.into_inner())
+    visit.send(v1::CheckRequest { quick: true }).await
 }
 
-fn to_finding(finding: v1::Finding) -> HealthCheckFinding {
-    HealthCheckFinding {
-        kind: match finding.severity() {
-            Severity::Error | Severity::Warning => "failed",
-            Severity::Note | Severity::Unspecified => "",
-        },
-        area: finding.area,
-        text: finding.text,
-        advice: finding.advice,
-    }
+fn is_serious(finding: &v1::Finding) -> bool {
+    matches!(finding.severity(), Severity::Error | Severity::Warning)
 }
 
 fn nodes_table(status: &v1::StatusReply) -> Table {
@@ -166,7 +132,7 @@ fn nodes_table(status: &v1::StatusReply) -> Table {
     });
     let columns = ["Node", "Role", "Address", "Entries behind", "Clock", "Time zones"];
     let note = format!("node {} shows this page, version {}", status.node, escape(&status.version));
-    Table::new(("nodes", "Nodes"), columns, rows, "").with_note(note)
+    Table::new("Nodes", columns, rows, "").with_note(note)
 }
 
 async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {
@@ -176,7 +142,7 @@ async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {
         [escape(&group.name), escape(&group.namespace), format_number(group.taken), format_number(group.blocked)]
     });
     let columns = ["Group", "Namespace", "Runs that use it", "Runs that wait for it"];
-    Ok(Table::new(("groups", "Groups"), columns, rows, "No group's capacity is in use."))
+    Ok(Table::new("Groups", columns, rows, "No group's capacity is in use."))
 }
 
 async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
@@ -188,8 +154,8 @@ async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
         [escape(&op.kind), escape(&name), clock.exact_html(op.accepted_at_unix_ms), escape(&op.principal)]
     });
     let columns = ["Operation", "Task", "Accepted", "By"];
-    let clear = button(visit.is_allowed(Call::ClearSpool) && !reply.ops.is_empty(), "clear-spool", "", "Clear…");
-    Ok(Table { actions: clear, ..Table::new(("spool", "Spool"), columns, rows, "No operation waits.") })
+    let may_clear = visit.is_allowed(Call::ClearSpool);
+    Ok(Table { may_clear, ..Table::new("Spool", columns, rows, "No operation waits.") })
 }
 
 async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
@@ -217,7 +183,7 @@ async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
     });
     let columns = ["Calendar", "Description", "Closed", "Zone", "Changed", "Source"];
     let note = "of the namespace default".to_owned();
-    Ok(Table::new(("calendars", "Calendars"), columns, rows, "There is no calendar.").with_note(note))
+    Ok(Table::new("Calendars", columns, rows, "There is no calendar.").with_note(note))
 }
 
 async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
@@ -227,10 +193,11 @@ async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
         [escape(&setting.key), if setting.set { format!("<b>{value}</b>") } else { value }, escape(&setting.built_in)]
     });
     let note = "change them with <code>schedcli config set</code>".to_owned();
-    Ok(Table::new(("settings", "Settings"), ["Setting", "Value", "Built in"], rows, "").with_note(note))
+    Ok(Table::new("Settings", ["Setting", "Value", "Built in"], rows, "").with_note(note))
 }
 
-async fn audit_table(visit: &PageRequest, clock: &ViewerClock) -> Result<Table, Problem> {
+async fn audit_table(visit: &PageRequest) -> Result<Table, Problem> {
+    let clock = &visit.clock;
     let request = v1::AuditRequest {
         since_unix_ms: Some(clock.now - 86_400_000),
         limit: ROWS_MAX,
@@ -244,21 +211,12 @@ async fn audit_table(visit: &PageRequest, clock: &ViewerClock) -> Result<Table, 
             escape(&line.name),
             escape(&line.address),
             if line.refused > 0 { format!("{call} {}", state_badge("REFUSED", "failed")) } else { call },
-            escape(&format_objects(&line.objects)),
+            escape(&name_first(&line.objects, AUDIT_OBJECTS_SHOWN_MAX)),
         ]
     });
     let columns = ["Time", "Who", "From", "Call", "What"];
     let note = "the first lines of the last 24 h; <code>schedcli audit</code> has all".to_owned();
-    Ok(Table::new(("audit", "Audit"), columns, rows, "Nothing was changed in the last 24 h.").with_note(note))
-}
-
-/// Returns the first objects, and how many more there are.
-fn format_objects(all: &[String]) -> String {
-    let shown: Vec<&str> = all.iter().take(AUDIT_OBJECTS_SHOWN_MAX).map(String::as_str).collect();
-    match all.len() - shown.len() {
-        0 => shown.join(", "),
-        more => format!("{} and {} more", shown.join(", "), format_number(more as u64)),
-    }
+    Ok(Table::new("Audit", columns, rows, "Nothing was changed in the last 24 h.").with_note(note))
 }
 
 #[cfg(test)]
@@ -267,7 +225,9 @@ mod tests {
 
     #[test]
     fn long_audit_object_lists_are_truncated() {
-        let of = |count: u64| format_objects(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>());
+        let of = |count: u64| {
+            name_first(&(1..=count).map(|id| format!("task {id}")).collect::<Vec<_>>(), AUDIT_OBJECTS_SHOWN_MAX)
+        };
         assert_eq!(of(0), "");
         assert_eq!(of(5), "task 1, task 2, task 3, task 4, task 5");
         assert_eq!(of(1005), "task 1, task 2, task 3, task 4, task 5 and 1,000 more");

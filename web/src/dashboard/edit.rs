@@ -2,21 +2,22 @@
 //!
 //! The document travels with each request, so the node keeps no draft. Both tabs show the next starts before anything is saved.
 
+use super::charts::{DAY_MS, MINUTE_MS};
 use super::fields::Fields;
 use super::format::format_count;
 use super::input::{Input, InputKind};
 use super::items::{describe_schedule_of, task_name, task_ref_by_id};
 use super::session::CsrfToken;
 use super::task::{fetch_task, to_document, to_yaml};
+use super::task_form::{self, normalize_line_ends};
 use super::timeline::fetch_minutes;
-use super::visit::{PageContent, PageRequest, read_form};
+use super::visit::{PageContent, PageRequest};
 use super::workers::fetch_workers;
-use super::{error_page_response, param_rows, schedule_words, task_form};
-use crate::backend::{InProcessTransport, run_blocking_with_result};
+use super::{param_rows, schedule_words};
+use crate::backend::run_blocking_with_result;
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
 use askama::Template;
-use axum::body::Body;
 use axum::http::StatusCode;
 use axum::response::Response;
 use sched_core::call::Call;
@@ -31,8 +32,6 @@ const PREVIEW_STARTS_MAX: u32 = 5;
 const CROWDED_STARTS_MIN: u64 = 10;
 /// Workers whose labels are suggested, and suggestions in all.
 const SUGGESTED_LABELS_MAX: u32 = 200;
-const MINUTE_MS: i64 = 60_000;
-const DAY_MS: i64 = 86_400_000;
 
 #[derive(Template)]
 #[template(path = "edit.html")]
@@ -61,7 +60,8 @@ struct Preview {
 /// What the editor holds.
 #[derive(Clone)]
 struct Draft {
-    stored: StoredTask,
+    /// The task that is being edited. Absent for a new task.
+    stored: Option<v1::Task>,
     /// Generation of the stored task when editing began.
     generation: u64,
     yaml: String,
@@ -108,16 +108,12 @@ impl Draft {
     }
 }
 
-/// The task that a form changes. Absent for a new one.
-type StoredTask = Option<v1::Task>;
-
-async fn fetch_stored_task(visit: &PageRequest) -> Result<StoredTask, Problem> {
+async fn fetch_stored_task(visit: &PageRequest, task: Option<&String>) -> Result<Option<v1::Task>, Problem> {
     visit.access.check_call(Call::Submit, None)?;
-    let path = visit.parts.uri.path();
-    let Some(task) = path.strip_prefix("/ui/tasks/").and_then(|path| path.strip_suffix("/edit")) else {
+    let Some(task) = task else {
         return Ok(None);
     };
-    Ok(fetch_task(visit, &super::decode_path_segment(task)).await?.task)
+    Ok(fetch_task(visit, task).await?.task)
 }
 
 /// Returns the document with which a new task begins.
@@ -130,60 +126,44 @@ fn new_document(visit: &PageRequest) -> Result<Document, Problem> {
 }
 
 /// Shows the editor.
-pub(super) async fn show(visit: PageRequest) -> Response {
-    let shown = async {
-        let stored = fetch_stored_task(&visit).await?;
-        let document = stored.as_ref().map_or_else(|| new_document(&visit), to_document)?;
-        let mut draft = Draft {
-            generation: stored.as_ref().map_or(0, |task| task.generation),
-            stored,
-            yaml: String::new(),
-            form: None,
-        };
-        draft.open(&visit, &document, visit.query.get("tab"))?;
-        render(&visit, &draft, None).await
+pub(super) async fn show(visit: &PageRequest, task: Option<&String>) -> Result<PageContent, Problem> {
+    let stored = fetch_stored_task(visit, task).await?;
+    let document = stored.as_ref().map_or_else(|| new_document(visit), to_document)?;
+    let mut draft = Draft {
+        generation: stored.as_ref().map_or(0, |task| task.generation),
+        stored,
+        yaml: String::new(),
+        form: None,
     };
-    match shown.await {
-        Ok(content) => visit.respond(&content),
-        Err(problem) => error_page_response(&visit, &problem),
-    }
+    draft.open(visit, &document, visit.query.get("tab"))?;
+    render(visit, &draft, None).await
 }
 
 /// Checks or saves the submitted document.
-pub(super) async fn save(visit: PageRequest, body: Body) -> Response {
-    let response = process_task_form(&visit, body).await;
-    response.unwrap_or_else(|problem| error_page_response(&visit, &problem))
-}
-
-async fn process_task_form(visit: &PageRequest, body: Body) -> Result<Response, Problem> {
-    let form = read_form(body).await?;
-    let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
+pub(super) async fn submit(
+    visit: &PageRequest,
+    form: &Fields,
+    key: CsrfToken,
+    task: Option<&String>,
+) -> Result<Response, Problem> {
     let mut draft = Draft {
-        stored: fetch_stored_task(visit).await?,
+        stored: fetch_stored_task(visit, task).await?,
         generation: form.get("generation").parse().unwrap_or(0),
-        yaml: task_form::normalize_line_ends(form.get_all("document").next().unwrap_or_default()),
+        yaml: normalize_line_ends(form.get_all("document").next().unwrap_or_default()),
         form: (form.get("tab") == "form").then(|| form.clone()),
     };
     let carry_out = async {
         let document = draft.resolve(visit).await?.0?;
-        match form.get("do") {
-            tab @ ("form" | "yaml") => draft.open(visit, &document, tab).map(|()| None),
-            "save" => {
-                check_required_fields(&draft, &document)?;
-                let task = read_task(visit, document).await?;
-                save_task(visit, &key, &draft.stored, task, draft.generation).await.map(Some)
-            }
-            _ => {
-                check_required_fields(&draft, &document)?;
-                read_task(visit, document).await.map(|_| None)
-            }
+        let verb = form.get("do");
+        if matches!(verb, "form" | "yaml") {
+            return draft.open(visit, &document, verb).map(|()| None);
         }
+        check_required_fields(&draft, &document)?;
+        let task = read_task(visit, document).await?;
+        if verb == "save" { save_task(visit, &key, &draft, task).await.map(Some) } else { Ok(None) }
     };
     Ok(match carry_out.await {
-        Ok(Some(saved)) => {
-            let message = format!("{} {}", saved.message, saved.warnings.join(" "));
-            visit.redirect(&format!("{}tasks/{}", visit.up, saved.id), saved.warnings.is_empty(), &message)
-        }
+        Ok(Some(redirection)) => redirection,
         outcome => {
             let problem = outcome.err();
             // A change whose outcome is unknown is repeated under its key. After a refusal, the corrected task is another request.
@@ -316,23 +296,16 @@ async fn build_groups(
     vec![("What it does", what), ("When it runs", when), ("How it runs", how)]
 }
 
-struct SavedTask {
-    id: u64,
-    /// What was done.
-    message: String,
-    /// Why its runs would fail.
-    warnings: Vec<String>,
-}
-
 /// Stores the task, unless another one has its name or it has changed since the form was shown.
-async fn save_task(
-    visit: &PageRequest,
-    key: &CsrfToken,
-    stored: &StoredTask,
-    task: Task,
-    generation: u64,
-) -> Result<SavedTask, Problem> {
-    let Some(old) = stored else {
+async fn save_task(visit: &PageRequest, key: &CsrfToken, draft: &Draft, task: Task) -> Result<Response, Problem> {
+    let redirect_to_task = |id: u64, message: &str, warnings: &[String]| {
+        visit.redirect(
+            &format!("{}tasks/{id}", visit.up),
+            warnings.is_empty(),
+            &format!("{message} {}", warnings.join(" ")),
+        )
+    };
+    let Some(old) = &draft.stored else {
         let request = v1::SubmitRequest {
             request: key.step_request_key("create"),
             task: Some(task.to_message()),
@@ -340,26 +313,26 @@ async fn save_task(
             document: None,
             advise: true,
         };
-        let reply = visit.grpc_client().submit(request).await?.into_inner();
+        let reply = visit.send(request).await?;
         let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
-        return Ok(SavedTask { id: reply.id, message: format!("{name} was created."), warnings: reply.warnings });
+        return Ok(redirect_to_task(reply.id, &format!("{name} was created."), &reply.warnings));
     };
     let request = v1::ApplyRequest {
         request: key.step_request_key("update"),
         task: task_ref_by_id(old.id),
         definition: Some(v1::apply_request::Definition::Spec(task.to_message())),
         late_ok: task.late_ok,
-        generation: Some(generation),
+        generation: Some(draft.generation),
         ..Default::default()
     };
-    let reply = visit.grpc_client().apply(request).await?.into_inner();
+    let reply = visit.send(request).await?;
     let message = match reply.result() {
-        v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.".to_owned(),
-        v1::ApplyResult::Unchanged => "Nothing was changed.".to_owned(),
-        _ if reply.changed.is_empty() => "Saved.".to_owned(),
-        _ => format!("Changed: {}.", reply.changed.join(", ")),
+        v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.",
+        v1::ApplyResult::Unchanged => "Nothing was changed.",
+        _ if reply.changed.is_empty() => "Saved.",
+        _ => &format!("Changed: {}.", reply.changed.join(", ")),
     };
-    Ok(SavedTask { id: reply.task.unwrap_or_default().id, message, warnings: reply.warnings })
+    Ok(redirect_to_task(reply.task.unwrap_or_default().id, message, &reply.warnings))
 }
 
 async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
@@ -369,11 +342,16 @@ async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Pr
     }
     let spec = read_task(visit, document).await?.spec;
     visit.access.check_call(Call::Submit, Some(&spec.namespace))?;
-    let (node, clock) = (&visit.ui.node, &visit.clock);
+    let clock = &visit.clock;
     let meaning = describe_schedule_of(visit, &spec);
-    let caller = (visit.access.principal, InProcessTransport::new(node, &visit.parts));
-    let explained =
-        explain_schedule(&**node, caller, spec, Timestamp::from_millis(clock.now), PREVIEW_STARTS_MAX).await?;
+    let explained = explain_schedule(
+        visit.transport(),
+        visit.access.principal,
+        spec,
+        Timestamp::from_millis(clock.now),
+        PREVIEW_STARTS_MAX,
+    )
+    .await?;
     let times: Vec<i64> = explained.times.iter().map(|at| at.0.as_millis()).collect();
     // One in spring and one in autumn.
     let changes = explained.clock_changes.into_iter().take(2).map(|change| change.text);

@@ -1,16 +1,20 @@
 //! Fields of queries and forms.
 
-use std::borrow::Cow;
+use axum::http::Uri;
 
 /// Names with their texts, in order. A name can occur several times.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Clone, Default, Debug)]
 pub(super) struct Fields(Vec<(String, String)>);
 
 impl Fields {
     /// Reads a query, or the body of a form.
     pub(super) fn parse(encoded: &[u8]) -> Self {
-        let owned = |(name, text): (Cow<'_, str>, Cow<'_, str>)| (name.into_owned(), text.into_owned());
-        Self(form_urlencoded::parse(encoded).map(owned).collect())
+        Self(form_urlencoded::parse(encoded).into_owned().collect())
+    }
+
+    /// Reads the query of a URL.
+    pub(super) fn from_query(uri: &Uri) -> Self {
+        Self::parse(uri.query().unwrap_or_default().as_bytes())
     }
 
     /// Returns the first text of a name without spaces around it, or an empty one.
@@ -19,10 +23,14 @@ impl Fields {
         found.map_or("", |(_, text)| text.trim())
     }
 
+    /// Whether a field has a value that is not blank.
+    pub(super) fn has(&self, name: &str) -> bool {
+        !self.get(name).is_empty()
+    }
+
     /// Returns all texts of a name.
     pub(super) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        let of_name = self.0.iter().filter(move |(known, _)| known == name);
-        of_name.map(|(_, text)| text.as_str())
+        self.iter().filter(move |(known, _)| *known == name).map(|(_, text)| text)
     }
 
     /// Returns the same with another text for a name. An empty text removes it.

@@ -19,8 +19,6 @@ pub(super) async fn redirect_to_search_result(visit: PageRequest) -> Response {
     }
     let request = v1::ListQueuesRequest { limit: PAGE_ITEMS_MAX, ..Default::default() };
     let queues = visit.read_local(request).await.unwrap_or_default().queues;
-    redirect(&match queues.iter().any(|queue| queue.name == text) {
-        true => Fields::default().with("queue", text).to_url("runs"),
-        false => Fields::default().with("q", text).to_url("tasks"),
-    })
+    let (page, field) = if queues.iter().any(|queue| queue.name == text) { ("runs", "queue") } else { ("tasks", "q") };
+    redirect(&Fields::default().with(field, text).to_url(page))
 }

@@ -32,12 +32,10 @@ impl ViewerClock {
 
     /// Returns a time in few characters: the date only if it is not today's.
     pub(super) fn format_short(&self, unix_ms: i64) -> String {
-        let same = |part: fn(&Zoned) -> i32| {
-            self.to_zoned(unix_ms).map(|at| part(&at)) == self.to_zoned(self.now).map(|at| part(&at))
-        };
-        let format = if same(|at| i32::from(at.year()) * 1000 + i32::from(at.day_of_year())) {
+        let [date, today] = [unix_ms, self.now].map(|at| self.to_zoned(at).map(|at| at.date()));
+        let format = if date == today {
             "%H:%M"
-        } else if same(|at| at.year().into()) {
+        } else if date.map(|date| date.year()) == today.map(|date| date.year()) {
             "%-d %b %H:%M"
         } else {
             "%Y-%m-%d %H:%M"
@@ -115,21 +113,24 @@ pub(super) fn format_duration(ms: u64) -> String {
 
 /// Returns a number with separated thousands.
 pub(super) fn format_number(number: u64) -> String {
-    let digits = number.to_string();
-    let mut text = String::with_capacity(digits.len() + digits.len() / 3);
-    for (index, digit) in digits.chars().enumerate() {
-        if index > 0 && (digits.len() - index).is_multiple_of(3) {
-            text.push(',');
-        }
-        text.push(digit);
+    match number {
+        0..1000 => number.to_string(),
+        _ => format!("{},{:03}", format_number(number / 1000), number % 1000),
     }
-    text
 }
 
 /// Returns a number of things. The plural of `thing` ends with `s`.
 pub(super) fn format_count(of: u64, thing: &str) -> String {
     let plural = if of == 1 { "" } else { "s" };
     format!("{} {thing}{plural}", format_number(of))
+}
+
+/// Lists the first `shown` names, and says how many more there are.
+pub(super) fn name_first(names: &[String], shown: usize) -> String {
+    match names.len().saturating_sub(shown) {
+        0 => names.join(", "),
+        more => format!("{} and {} more", names[..shown].join(", "), format_number(more as u64)),
+    }
 }
 
 /// Escapes a text for HTML, also for values of attributes in double quotes.

@@ -3,7 +3,7 @@
 use askama::Template;
 use sched_proto::v1::Failure;
 
-#[derive(Clone, Copy, PartialEq, Eq, Default, Debug)]
+#[derive(Default, Debug)]
 pub(super) enum InputKind {
     /// One line; the choices are suggestions.
     #[default]

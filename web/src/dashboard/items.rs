@@ -21,8 +21,7 @@ const INACTIVE_CLASS: &str = "off";
 
 /// Returns a reference to a task by its id.
 pub(super) fn task_ref_by_id(id: u64) -> Option<v1::TaskRef> {
-    let by = Some(v1::task_ref::By::Id(id));
-    Some(v1::TaskRef { by })
+    Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(id)) })
 }
 
 /// Returns the name of a run's task.
@@ -206,8 +205,7 @@ pub(super) fn run_state_class(state: RunState) -> &'static str {
 
 /// Returns how long a run ran or has been running.
 pub(super) fn run_duration_ms(visit: &PageRequest, run: &v1::Run) -> Option<u64> {
-    let since = || Some(visit.clock.now.abs_diff(run.started_at_unix_ms?));
-    run.ran_ms.or_else(since)
+    run.ran_ms.or_else(|| Some(visit.clock.now.abs_diff(run.started_at_unix_ms?)))
 }
 
 /// Returns how late a run was, unless it was on time.

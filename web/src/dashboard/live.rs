@@ -5,8 +5,8 @@ use super::renders::PageCache;
 use super::visit::{PageRequest, confirm_quorum};
 use crate::backend::Backend;
 use crate::problem::Problem;
-use axum::extract::{Request, State};
-use axum::http::HeaderValue;
+use axum::extract::State;
+use axum::http::request::Parts;
 use axum::response::sse::{Event, KeepAlive, Sse};
 use axum::response::{IntoResponse, Response};
 use futures::{FutureExt, StreamExt};
@@ -67,8 +67,8 @@ async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quo
 }
 
 /// Notifies a browser of changes until its login ends.
-pub(super) async fn stream_events(State(ui): State<DashboardState>, request: Request) -> Result<Response, Problem> {
-    let visit = PageRequest::authenticate(ui.clone(), request.into_parts().0).await?;
+pub(super) async fn stream_events(State(ui): State<DashboardState>, parts: Parts) -> Result<Response, Problem> {
+    let visit = PageRequest::authenticate(ui.clone(), parts).await?;
     let (node, principal) = (ui.node.clone(), visit.access.principal);
     let end = async move {
         tokio::select! {
@@ -79,9 +79,6 @@ pub(super) async fn stream_events(State(ui): State<DashboardState>, request: Req
     let changes = WatchStream::new(ui.changes);
     let events = changes.map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())));
     let events = Sse::new(events.take_until(Box::pin(end))).keep_alive(KeepAlive::default());
-    let mut response = events.into_response();
-    // Reverse proxies would buffer events.
-    let headers = response.headers_mut();
-    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
-    Ok(response)
+    // Without this header, reverse proxies would buffer the events.
+    Ok(([("x-accel-buffering", "no")], events).into_response())
 }

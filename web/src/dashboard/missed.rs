@@ -1,12 +1,12 @@
 //! Starts that fell into pauses. A pause is deliberate, so they are shown beside the problems, and send no alert.
 
+use super::charts::DAY_MS;
 use super::items::task_ref_by_id;
 use super::visit::PageRequest;
 use crate::problem::Problem;
-use futures::future::join_all;
+use futures::future::try_join_all;
 use sched_proto::v1::{self, TaskOrder};
 
-const DAY_MS: i64 = 86_400_000;
 /// Tasks that are read of each list.
 const TASKS_MAX: u32 = 10;
 
@@ -24,15 +24,14 @@ pub(super) async fn find_missed_starts(visit: &PageRequest) -> Result<Vec<Missed
         tokio::try_join!(fetch_tasks(visit, TaskOrder::Missed), fetch_tasks(visit, TaskOrder::Paused))?;
     let since = visit.clock.now - DAY_MS;
     let listed = listed.into_iter().filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
-    let listed = join_all(listed.map(|task| newest_missed_in_ledger(visit, task))).await;
-    let mut missed: Vec<MissedStarts> = listed.into_iter().filter_map(Result::transpose).collect::<Result<_, _>>()?;
+    let listed = try_join_all(listed.map(|task| newest_missed_in_ledger(visit, task))).await?;
+    let mut missed: Vec<_> = listed.into_iter().flatten().collect();
     let in_pause = |task: v1::Task| {
         let starts = task.pause.clone()?.missed.filter(|starts| starts.last_unix_ms > since)?;
         Some(MissedStarts { task, starts, is_paused: true })
     };
     missed.extend(paused.into_iter().filter_map(in_pause));
-    let made_up = join_all(missed.iter().map(|missed| is_backfilled(visit, missed))).await;
-    let made_up: Vec<bool> = made_up.into_iter().collect::<Result<_, _>>()?;
+    let made_up = try_join_all(missed.iter().map(|missed| is_backfilled(visit, missed))).await?;
     let left = missed.into_iter().zip(made_up).filter(|(_, made_up)| !made_up);
     Ok(left.map(|(missed, _)| missed).collect())
 }

@@ -50,7 +50,8 @@ use crate::backend::Backend;
 use crate::problem::Problem;
 use askama::Template;
 use axum::Router;
-use axum::extract::{FromRequestParts, Request, State};
+use axum::body::Body;
+use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::middleware::map_response;
@@ -58,9 +59,10 @@ use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use renders::PageCache;
 use sched_proto::v1::FailureKind;
+use session::CsrfToken;
 use std::sync::Arc;
 use tokio::sync::watch;
-use visit::{PageContent, PageRequest};
+use visit::{PageContent, PageRequest, read_form};
 
 /// State shared by all pages.
 #[derive(Clone)]
@@ -88,13 +90,13 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/ui/icon.svg", get(assets::get))
         .route("/ui/events", get(live::stream_events))
         .route("/ui/find", get(find::redirect_to_search_result))
-        .route("/ui/act", get(|| async { redirect("now") }).post(actions::handle_action))
-        .route("/ui/channels", get(show_page).post(channels::change))
+        .route("/ui/act", get(|| async { redirect("now") }).post(submit_form))
+        .route("/ui/channels", get(show_page).post(submit_form))
         .route("/ui/zone", post(actions::set_time_zone))
         .route("/ui/runs/{run}/output", get(output::serve_run_output))
-        .route("/ui/tasks/new", get(edit::show).post(edit::save))
-        .route("/ui/tasks/{task}/edit", get(edit::show).post(edit::save))
-        .route("/ui/tasks/{task}/run", get(trigger::show).post(trigger::start))
+        .route("/ui/tasks/new", get(show_form).post(submit_form))
+        .route("/ui/tasks/{task}/edit", get(show_form).post(submit_form))
+        .route("/ui/tasks/{task}/run", get(show_form).post(submit_form))
         .route("/ui/{*page}", get(show_page))
         .route_layer(map_response(assets::add_security_headers))
         .with_state(ui)
@@ -110,8 +112,7 @@ fn redirect(to: &str) -> Response {
 
 /// Redirects to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is
 /// right.
-async fn redirect_to_dashboard(State(ui): State<DashboardState>, request: Request) -> Response {
-    let (parts, _) = request.into_parts();
+async fn redirect_to_dashboard(State(ui): State<DashboardState>, parts: Parts) -> Response {
     match session::base_path(&*ui.node, &parts).as_str() {
         "/" => redirect("ui/now"),
         root => redirect(&format!("{root}ui/now")),
@@ -141,8 +142,7 @@ async fn show_page(visit: PageRequest) -> Response {
     let rendered = if visit.has_message() {
         render(&visit).await
     } else {
-        let renders = visit.ui.renders.clone();
-        let rendered = renders.get_or_render(visit.cache_key(), change, render(&visit)).await;
+        let rendered = visit.ui.renders.get_or_render(visit.cache_key(), change, render(&visit)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
             // The error may concern the token of another viewer who asked first. So may `Overloaded`, but rendering once more for each
@@ -155,6 +155,30 @@ async fn show_page(visit: PageRequest) -> Response {
         Ok(content) => visit.respond(&content),
         Err(problem) => error_page_response(&visit, &problem),
     }
+}
+
+/// Shows the form that starts a run, or the task editor. Viewers do not share these pages.
+async fn show_form(task: Option<Path<String>>, visit: PageRequest) -> Response {
+    let content = match task {
+        Some(task) if visit.parts.uri.path().ends_with("/run") => trigger::show(&visit, &task).await,
+        _ => edit::show(&visit, task.as_deref()).await,
+    };
+    content.map_or_else(|problem| error_page_response(&visit, &problem), |content| visit.respond(&content))
+}
+
+/// Checks that a posted form was made for its sender, and passes it to its page.
+async fn submit_form(task: Option<Path<String>>, visit: PageRequest, body: Body) -> Response {
+    let submit = async {
+        let form = read_form(body).await?;
+        let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
+        match (visit.parts.uri.path().rsplit('/').next(), task) {
+            (Some("act"), _) => actions::submit(&visit, &form, key).await,
+            (Some("channels"), _) => Ok(channels::submit(&visit, &form, &key).await),
+            (Some("run"), Some(task)) => trigger::submit(&visit, &form, &key, &task).await,
+            (_, task) => edit::submit(&visit, &form, key, task.as_deref()).await,
+        }
+    };
+    submit.await.unwrap_or_else(|problem| error_page_response(&visit, &problem))
 }
 
 #[derive(Template)]

@@ -1,6 +1,6 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
-use super::charts::{Range, draw_starts_chart};
+use super::charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart, p99_bucket};
 use super::format::{escape, format_count, format_duration, format_number};
 use super::items::{non_default_namespace, run_link, task_name};
 use super::missed::{MissedStarts, find_missed_starts};
@@ -27,8 +27,6 @@ const SECTIONS: [(ProblemKind, &str, &str); 6] = [
     (ProblemKind::Slow, "Running too long", "runs?state=running"),
     (ProblemKind::Queue, "Failures in queues", "queues"),
 ];
-const DAY_MS: i64 = 86_400_000;
-const MINUTE_MS: i64 = 60_000;
 /// A minute with more starts than this, and many times the average, is worth spreading.
 const PEAK_STARTS_MIN: u64 = 20;
 const PEAK_TO_AVERAGE_RATIO: u64 = 10;
@@ -45,7 +43,11 @@ struct Page {
     /// Links to running runs and paused tasks, as HTML.
     activity: String,
     lacks_channel: bool,
-    past_note: String,
+    charts: Option<DayCharts>,
+}
+
+/// The starts of the last and the next 24 hours.
+struct DayCharts {
     past: String,
     ahead_note: String,
     ahead: String,
@@ -85,13 +87,13 @@ struct Row {
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (status, paused, channels, charts) = tokio::try_join!(
-        fetch_status(visit),
+        visit.read_from_leader(v1::StatusRequest {}),
         find_missed_starts(visit),
         visit.read_local(v1::ListChannelsRequest {}),
         draw_day_charts(visit)
     )?;
     let of_kind = |kind: ProblemKind| status.problems.iter().filter(move |problem| problem.kind == kind.as_str());
-    let rows_max = if visit.query.get("all").is_empty() { ROWS_MAX } else { usize::MAX };
+    let rows_max = if !visit.query.has("all") { ROWS_MAX } else { usize::MAX };
     let sections = SECTIONS.into_iter().map(|(kind, heading, link)| Section {
         id: kind.as_str(),
         heading,
@@ -106,7 +108,6 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         count: paused.len(),
         rows: paused.iter().map(|missed| Row::for_pause(visit, missed)).collect(),
     }]);
-    let (past_note, past, ahead_note, ahead) = charts.unwrap_or_default();
     let page = Page {
         at: visit.clock.exact_html(visit.clock.now),
         needs_attention: !status.problems.is_empty(),
@@ -120,10 +121,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         activity: format_activity(&status),
         lacks_channel: visit.is_allowed(Call::SetChannel)
             && !channels.channels.iter().any(|channel| channel.is_default),
-        past_note,
-        past,
-        ahead_note,
-        ahead,
+        charts,
     };
     PageContent::new("Now", &page)
 }
@@ -209,11 +207,6 @@ fn format_activity(status: &v1::StatusReply) -> String {
     )
 }
 
-pub(super) async fn fetch_status(visit: &PageRequest) -> Result<v1::StatusReply, Problem> {
-    let request = visit.leader_request(v1::StatusRequest {});
-    Ok(visit.grpc_client().status(request).await?.into_inner())
-}
-
 fn format_health(status: &v1::StatusReply) -> String {
     let reachable = status.nodes.iter().filter(|node| node.reachable).count();
     let mut parts = vec![format!("{reachable} of {}", format_count(status.nodes.len() as u64, "node"))];
@@ -230,15 +223,7 @@ fn format_health(status: &v1::StatusReply) -> String {
 
 /// Returns the 99th percentile of lateness.
 fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
-    let all: u64 = lateness.iter().map(|bucket| bucket.runs).sum();
-    let mut left = all / 100;
-    // From the latest ones on, leave out one in a hundred.
-    let slowest = lateness.iter().rev().find(|bucket| {
-        let is_left_out = bucket.runs <= left;
-        left = left.saturating_sub(bucket.runs);
-        !is_left_out
-    });
-    let most = slowest?.late_ms_max;
+    let most = lateness[p99_bucket(lateness.iter().map(|bucket| bucket.runs))?].late_ms_max;
     Some(most.map_or_else(|| "late starts".to_owned(), |ms| format!("starts within {}", format_duration(ms))))
 }
 
@@ -259,14 +244,13 @@ pub(super) fn format_progress(run: &v1::Run) -> String {
 }
 
 /// Draws the last and the next day, each with a note. Callers with some namespaces get no charts, because they count all tasks.
-async fn draw_day_charts(visit: &PageRequest) -> Result<Option<(String, String, String, String)>, Problem> {
+async fn draw_day_charts(visit: &PageRequest) -> Result<Option<DayCharts>, Problem> {
     if !visit.is_allowed(Call::Minutes) {
         return Ok(None);
     }
     let clock = &visit.clock;
     let minute = clock.now - clock.now.rem_euclid(MINUTE_MS);
     let reply = fetch_minutes(visit, minute - DAY_MS, minute + DAY_MS).await?;
-    let range = |from, to| Range { from, to };
     let (past, ahead) = (reply.past, reply.ahead);
     let peak = ahead.iter().map(|minute| (minute.expected, minute.begins_unix_ms)).max();
     let all: u64 = ahead.iter().map(|minute| minute.expected).sum();
@@ -285,12 +269,11 @@ async fn draw_day_charts(visit: &PageRequest) -> Result<Option<(String, String, 
         }
     };
     let only = |past, ahead| v1::MinutesReply { past, ahead, ..v1::MinutesReply::default() };
-    Ok(Some((
-        "each time links to the timeline".to_owned(),
-        draw_starts_chart(&only(past, Vec::new()), range(minute - DAY_MS, minute), clock, ""),
+    Ok(Some(DayCharts {
+        past: draw_starts_chart(&only(past, Vec::new()), Range { from: minute - DAY_MS, to: minute }, clock),
         ahead_note,
-        draw_starts_chart(&only(Vec::new(), ahead), range(minute, minute + DAY_MS), clock, ""),
-    )))
+        ahead: draw_starts_chart(&only(Vec::new(), ahead), Range { from: minute, to: minute + DAY_MS }, clock),
+    }))
 }
 
 #[cfg(test)]

@@ -7,8 +7,9 @@ use super::text::{AnsiRenderer, Line, split_lines};
 use super::visit::PageRequest;
 use crate::problem::Problem;
 use axum::body::{Body, Bytes};
-use axum::extract::{Path, Request, State};
-use axum::http::{HeaderValue, header};
+use axum::extract::{Path, State};
+use axum::http::header;
+use axum::http::request::Parts;
 use axum::response::{IntoResponse, Response};
 use futures::StreamExt;
 use sched_core::ids::RunId;
@@ -17,7 +18,6 @@ use sched_proto::v1::{self, FailureKind, LogsChunk, LogsRequest};
 use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::timeout;
-use tonic::Status;
 
 /// Output in one page. Lines without an end are cut, so that browsers stay fast.
 const EXCERPT_BYTES: u64 = 32 * 1024;
@@ -31,7 +31,7 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const MATCH_CONTEXT_BYTES: usize = 300;
 
 /// The part of an output that a page shows.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(PartialEq, Eq, Default, Debug)]
 pub(super) enum Window {
     #[default]
     End,
@@ -62,7 +62,7 @@ impl Window {
 }
 
 /// A part of the output of one attempt.
-#[derive(Clone, Default, Debug)]
+#[derive(Default, Debug)]
 pub(super) struct OutputExcerpt {
     pub(super) window: Window,
     pub(super) lines: VecDeque<Line>,
@@ -206,13 +206,13 @@ pub(super) async fn fetch_output_excerpt(
     };
     let mut excerpt = OutputExcerpt::new(window);
     let read = async {
-        let mut chunks = visit.grpc_client().logs(request).await?.into_inner();
+        let mut chunks = visit.transport().stream(request).await?;
         while !excerpt.has_more
             && let Some(chunk) = chunks.message().await?
         {
             excerpt.append_chunk(&chunk);
         }
-        Ok::<_, Status>(())
+        Ok::<_, Problem>(())
     };
     let is_complete = matches!(timeout(TIMEOUT, read).await, Ok(Ok(())));
     excerpt.has_more |= !is_complete;
@@ -229,14 +229,14 @@ pub(super) async fn fetch_output_excerpt(
 pub(super) async fn serve_run_output(
     State(ui): State<DashboardState>,
     Path(run): Path<String>,
-    request: Request,
+    parts: Parts,
 ) -> Result<Response, Problem> {
-    let visit = PageRequest::authenticate(ui, request.into_parts().0).await?;
-    let is_html = !visit.query.get("lines").is_empty();
+    let visit = PageRequest::authenticate(ui, parts).await?;
+    let is_html = visit.query.has("lines");
     let number = |name: &str| visit.query.get(name).parse::<u64>().unwrap_or(0);
     let (run, attempt) = (parse_run_id(&run)?, u32::try_from(number("attempt")).unwrap_or(0));
     let request = LogsRequest { run: Some(run), attempt, offset: number("from"), follow: is_html, tail: None };
-    let chunks = visit.grpc_client().logs(request).await?.into_inner();
+    let chunks = visit.transport().stream(request).await?;
     let (kind, body) = match is_html {
         true => {
             let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), visit.clock.clone());
@@ -249,17 +249,9 @@ pub(super) async fn serve_run_output(
             ("text/plain; charset=utf-8", Body::from_stream(data))
         }
     };
-    let mut response = body.into_response();
-    let headers = response.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(kind));
-    headers.insert("x-accel-buffering", HeaderValue::from_static("no"));
     let file = format!("attachment; filename=\"run-{}-{}.log\"", run.task, run.number);
-    if number("download") == 1
-        && let Ok(file) = HeaderValue::try_from(file)
-    {
-        headers.insert(header::CONTENT_DISPOSITION, file);
-    }
-    Ok(response)
+    let download = (number("download") == 1).then_some([(header::CONTENT_DISPOSITION, file)]);
+    Ok(([(header::CONTENT_TYPE, kind)], [("x-accel-buffering", "no")], download, body).into_response())
 }
 
 /// Turns a chunk into a line of JSON: `[where the output continues, HTML]`.

@@ -2,7 +2,7 @@
 
 use super::fields::Fields;
 use super::format::{format_duration, format_number, link};
-use super::sorting::ROWS_PER_PAGE;
+use super::sorting::{ROWS_PER_PAGE, cursor_link};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -39,10 +39,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let page = Page {
         may_settle: visit.is_allowed(Call::SettleQueue),
         rows: reply.queues.into_iter().map(|queue| build_row(visit, queue)).collect(),
-        more: match reply.cursor.as_str() {
-            "" => String::new(),
-            cursor => link(&visit.query.with("cursor", cursor).to_url("queues"), "Next page"),
-        },
+        more: cursor_link(&visit.query, "queues", &reply.cursor, "Next page"),
     };
     PageContent::new("Queues", &page)
 }

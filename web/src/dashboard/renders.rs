@@ -9,9 +9,8 @@ use crate::problem::Problem;
 use parking_lot::Mutex;
 use sched_proto::v1::FailureKind;
 use std::collections::HashMap;
-use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
@@ -29,8 +28,8 @@ type RenderResult = Result<Arc<PageContent>, Problem>;
 #[derive(Default)]
 pub(super) struct PageCache {
     kept: Mutex<HashMap<String, Arc<Entry>>>,
-    /// How long the newest page took, in milliseconds.
-    took_ms: AtomicU64,
+    /// How long the newest page took to render.
+    took: Mutex<Duration>,
     /// A page was rendered without the confirmation of a quorum.
     has_doubt: AtomicBool,
 }
@@ -84,8 +83,7 @@ impl PageCache {
                 }
                 rendered => rendered,
             };
-            let took = u64::try_from(entry.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-            self.took_ms.store(took, Ordering::Relaxed);
+            *self.took.lock() = entry.began.elapsed();
             rendered
         });
         rendered.await.clone()
@@ -111,7 +109,7 @@ impl PageCache {
 
     /// Returns how long the newest page took.
     pub(super) fn last_render_time(&self) -> Duration {
-        Duration::from_millis(self.took_ms.load(Ordering::Relaxed))
+        *self.took.lock()
     }
 
     /// Records that a page was rendered without the confirmation of a quorum.

@@ -1,10 +1,9 @@
 //! One run: why it failed, the end of its output, and how it differs from the last one that finished.
 
+use super::cluster::state_badge;
 use super::fields::Fields;
 use super::format::{escape, format_count, format_duration, link};
-use super::items::{
-    format_lateness, run_duration_ms, run_state_class, run_state_label, task_name_of_run, task_ref_by_id,
-};
+use super::items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label, task_ref_by_id};
 use super::now::format_progress;
 use super::output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id};
 use super::task::explain;
@@ -25,16 +24,12 @@ const COMPARED_FAILURES_MAX: u32 = 100;
 #[template(path = "run.html")]
 struct Page {
     up: String,
-    id: String,
-    task: u64,
-    name: String,
-    state: String,
-    kind: &'static str,
-    is_bad: bool,
+    run: RunRow,
     reason: String,
     summary: String,
     lines: Vec<String>,
-    buttons: Vec<Button>,
+    /// Action and label of each button.
+    buttons: Vec<(&'static str, &'static str)>,
     may_run_again: bool,
     neighbours: String,
     attempt: u32,
@@ -58,30 +53,16 @@ struct Page {
     differences: Vec<DetailRow>,
 }
 
-struct Button {
-    value: &'static str,
-    name: &'static str,
-    is_retry: bool,
-}
-
-/// A name with its value as HTML.
-pub(super) struct DetailRow {
-    pub(super) name: String,
-    pub(super) value: String,
-}
-
-fn detail_row(name: &str, value: String) -> DetailRow {
-    let name = name.to_owned();
-    DetailRow { name, value }
-}
+/// A name with its value.
+type DetailRow = (String, String);
 
 pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, Problem> {
     let id = parse_run_id(run)?;
     let (reply, newest, success, failed, lines) = tokio::try_join!(
         fetch_run(visit, id),
-        fetch_newest_runs(visit, id.task, None, 1),
-        fetch_newest_runs(visit, id.task, Some(RunState::Finished), 1),
-        fetch_newest_runs(visit, id.task, Some(RunState::Failed), COMPARED_FAILURES_MAX),
+        fetch_newest_runs(visit, Some(id.task), &[], 1),
+        fetch_newest_runs(visit, Some(id.task), &[RunState::Finished], 1),
+        fetch_newest_runs(visit, Some(id.task), &[RunState::Failed], COMPARED_FAILURES_MAX),
         explain(visit, Subject::Run(id)),
     )?;
     let run = reply.run.unwrap_or_default();
@@ -100,17 +81,12 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
     let output = read.or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail))).unwrap_or_default();
     let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
     let differences = success.as_ref().map(|success| diff_with_last_success(visit, &run, success)).unwrap_or_default();
-    let result = String::from_utf8_lossy(&reply.result).into_owned();
+
     let file = format!("{}runs/{}/output?attempt={attempt}", visit.up, format_run_id(id));
     let is_followed = !is_over && has_worker && is_newest && output.window == Window::End;
-    let text = format_run_id(id);
     let page = Page {
         up: visit.up.clone(),
-        task: id.task,
-        name: task_name_of_run(&run),
-        state: run_state_label(state),
-        kind: run_state_class(state),
-        is_bad: matches!(state, RunState::Failed | RunState::Lost),
+        run: RunRow::new(visit, &run),
         reason: run.reason.clone(),
         summary: summary(visit, &run),
         lines: match state {
@@ -148,12 +124,11 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         },
         facts: build_detail_rows(visit, &run),
         children: fetch_child_rows(visit, &run).await?,
-        result,
+        result: String::from_utf8_lossy(&reply.result).into_owned(),
         success: success.and_then(|success| success.id).map(|id| run_link(visit, id)).unwrap_or_default(),
         differences,
-        id: text.clone(),
     };
-    PageContent::new(&text, &page)
+    PageContent::new(&page.run.id, &page)
 }
 
 fn run_link(visit: &PageRequest, run: v1::RunId) -> String {
@@ -176,8 +151,8 @@ async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<Deta
         let page = visit.read_local(request.clone()).await?;
         rows.extend(page.runs.iter().map(|child| {
             let (link, state) = (run_link(visit, child.id.unwrap_or_default()), child.state());
-            let state = format!("<span class=\"state {}\">{}</span>", run_state_class(state), run_state_label(state));
-            detail_row(&child.worker, format!("{link} {state} {}", escape(&child.reason)))
+            let state = state_badge(&run_state_label(state), run_state_class(state));
+            (child.worker.clone(), format!("{link} {state} {}", escape(&child.reason)))
         }));
         if page.cursor.is_empty() {
             return Ok(rows);
@@ -188,26 +163,26 @@ async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<Deta
 
 /// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
 async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
-    let request = || v1::GetRunRequest { run: Some(run) };
-    let reply = visit.read_local(request()).await?;
+    let request = v1::GetRunRequest { run: Some(run) };
+    let reply = visit.read_local(request).await?;
     if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
-        && let Ok(newer) = visit.grpc_client().get_run(request()).await
+        && let Ok(newer) = visit.send(request).await
     {
-        return Ok(newer.into_inner());
+        return Ok(newer);
     }
     Ok(reply)
 }
 
-/// Returns the newest runs of a task, in any state or in one.
+/// Returns the newest runs of one task or of all tasks. An empty `states` matches every state.
 pub(super) async fn fetch_newest_runs(
     visit: &PageRequest,
-    task: u64,
-    state: Option<RunState>,
+    task: Option<u64>,
+    states: &[RunState],
     limit: u32,
 ) -> Result<Vec<v1::Run>, Problem> {
     let request = v1::ListRunsRequest {
-        task: task_ref_by_id(task),
-        states: state.into_iter().map(i32::from).collect(),
+        task: task.and_then(task_ref_by_id),
+        states: states.iter().copied().map(i32::from).collect(),
         limit,
         ..v1::ListRunsRequest::default()
     };
@@ -233,31 +208,26 @@ fn summary(visit: &PageRequest, run: &v1::Run) -> String {
     if run.attempts_count > 0 {
         parts.push(format_count(run.attempts_count.into(), "attempt"));
     }
-    if let Some(ran) = run_duration_ms(visit, run) {
-        parts.push(format_duration(ran));
-    }
+    parts.extend(run_duration_ms(visit, run).map(format_duration));
     if !run.worker.is_empty() {
         parts.push(format!("on {}", run.worker));
     }
     format!("{}.", parts.join(", "))
 }
 
-fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<Button> {
-    let button = |value, name| Button { value, name, is_retry: value == "retry" };
+fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static str)> {
     match run.state() {
         RunState::Failed | RunState::Terminated if visit.is_allowed(Call::Retry) && run.parent.is_none() => {
-            vec![button("retry", "Retry")]
+            vec![("retry", "Retry")]
         }
         RunState::Pending | RunState::Assigned | RunState::Running
             if visit.is_allowed(Call::Cancel) && !run.cancelling =>
         {
-            vec![button("cancel", "Cancel…")]
+            vec![("cancel", "Cancel…")]
         }
-        RunState::Lost if visit.is_allowed(Call::Resolve) => vec![
-            button("failed", "It has failed"),
-            button("finished", "It has finished"),
-            button("again", "Start it again"),
-        ],
+        RunState::Lost if visit.is_allowed(Call::Resolve) => {
+            vec![("failed", "It has failed"), ("finished", "It has finished"), ("again", "Start it again")]
+        }
         _ => Vec::new(),
     }
 }
@@ -269,8 +239,7 @@ fn neighbour_links(visit: &PageRequest, run: v1::RunId, newest: Option<&v1::Run>
     if run.number > 1 {
         links.push(link(&of(run.number - 1), &format!("‹ Run {}", run.number - 1)));
     }
-    let last = newest.and_then(|newest| newest.id).map_or(0, |newest| newest.number);
-    if run.number < last {
+    if newest.and_then(|newest| newest.id).is_some_and(|newest| run.number < newest.number) {
         links.push(link(&of(run.number + 1), &format!("Run {} ›", run.number + 1)));
     }
     if let Some(success) = success.and_then(|success| success.id) {
@@ -330,15 +299,7 @@ fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt) -> String {
 
 fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     let clock = &visit.clock;
-    let mut facts = vec![detail_row("Due", clock.exact_html(run.scheduled_at_unix_ms))];
-    let mut time = |name: &str, at: Option<i64>| {
-        if let Some(at) = at {
-            facts.push(detail_row(name, clock.exact_html(at)));
-        }
-    };
-    time("Started", run.started_at_unix_ms);
-    time("Ended", run.ended_at_unix_ms);
-    time("Waits until", run.delayed_until_unix_ms);
+    let time = |at: Option<i64>| at.map(|at| clock.exact_html(at)).unwrap_or_default();
     let origin = match run.origin() {
         v1::RunOrigin::Manual => "a request",
         v1::RunOrigin::CatchUp => "a catch-up",
@@ -347,6 +308,10 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     };
     let needs: Vec<String> = run.needs.iter().map(|needed| run_link(visit, *needed)).collect();
     let texts = [
+        ("Due", clock.exact_html(run.scheduled_at_unix_ms)),
+        ("Started", time(run.started_at_unix_ms)),
+        ("Ended", time(run.ended_at_unix_ms)),
+        ("Waits until", time(run.delayed_until_unix_ms)),
         ("Late", format_lateness(run)),
         ("Needs", needs.join(" ")),
         ("Exit code", run.exit_code.map(|code| code.to_string()).unwrap_or_default()),
@@ -358,21 +323,21 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         ("Definition", format!("generation {}", run.generation)),
     ];
     let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
-    facts.extend(texts.map(|(name, text)| detail_row(name, text)));
+    let mut facts: Vec<_> = texts.map(|(name, text)| (name.to_owned(), text)).collect();
     if let Some(usage) = run.usage {
-        facts.push(detail_row("Processor time", format_duration(usage.cpu_ms)));
-        facts.push(detail_row("Peak memory", format_memory(usage.memory_peak_bytes)));
+        facts.push(("Processor time".to_owned(), format_duration(usage.cpu_ms)));
+        facts.push(("Peak memory".to_owned(), format_memory(usage.memory_peak_bytes)));
     }
-    let first = run.attempts_count as usize - run.attempts.len().min(run.attempts_count as usize);
+    let first = (run.attempts_count as usize).saturating_sub(run.attempts.len());
     for (number, attempt) in (first + 1..).zip(&run.attempts) {
         let end = match attempt.ended() {
             v1::AttemptEnd::Unspecified => "under way".to_owned(),
             end => end.as_str_name().trim_start_matches("ATTEMPT_END_").to_lowercase().replace('_', " "),
         };
         let value = format!("{}, {}, {end}", clock.short_html(attempt.assigned_at_unix_ms), escape(&attempt.worker));
-        facts.push(detail_row(&format!("Attempt {number}"), value));
+        facts.push((format!("Attempt {number}"), value));
     }
-    facts.extend(run.params.iter().map(|param| detail_row(&param.key, escape(&param.value))));
+    facts.extend(run.params.iter().map(|param| (param.key.clone(), escape(&param.value))));
     facts
 }
 
@@ -393,5 +358,5 @@ fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run)
     let shown = |text: &str| {
         if text.is_empty() { "none".to_owned() } else { escape(text) }
     };
-    different.map(|(name, then, now)| detail_row(name, format!("{} → {}", shown(&then), shown(&now)))).collect()
+    different.map(|(name, then, now)| (name.to_owned(), format!("{} → {}", shown(&then), shown(&now)))).collect()
 }

@@ -2,13 +2,10 @@
 //! hide one that runs every night.
 
 use super::fields::Fields;
-use super::format::{ViewerClock, format_count, format_number, link};
-use super::items::{
-    RunRow, last_line_beside_reason, run_duration_ms, run_state_class, run_state_label, task_name_of_run,
-};
+use super::format::{ViewerClock, format_count, format_number, link, name_first};
+use super::items::{RunRow, last_line_beside_reason, run_duration_ms, task_name_of_run};
 use super::search::Search;
-use super::sorting::{ROWS_PER_PAGE, Sorting};
-use super::tasks::{FilterTab, build_filter_tabs};
+use super::sorting::{ROWS_PER_PAGE, Sorting, cursor_link};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -33,8 +30,10 @@ const OPEN_GROUPS_MAX: usize = 3;
 /// Tasks that the line of a group names.
 const NAMED_TASKS_MAX: usize = 3;
 
-/// Which runs are shown.
-const STATE_FILTERS: [(&str, &str); 7] = [
+/// The query parameter that the tabs set.
+const FILTER_FIELD: &str = "state";
+/// Value and label of each tab.
+const FILTER_TABS: [(&str, &str); 7] = [
     ("", "All"),
     ("failed", "Failed"),
     ("running", "Running"),
@@ -47,7 +46,6 @@ const STATE_FILTERS: [(&str, &str); 7] = [
 #[derive(Template)]
 #[template(path = "runs.html")]
 struct Page {
-    tabs: Vec<FilterTab>,
     since: String,
     until: String,
     query: Fields,
@@ -63,10 +61,7 @@ struct Page {
 /// Runs with the same reason.
 struct RunsWithSameReason {
     hash: String,
-    is_open: bool,
     count: String,
-    state: String,
-    kind: &'static str,
     reason: String,
     tasks: String,
     span: String,
@@ -100,8 +95,8 @@ pub(super) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Res
 /// Returns the call behind the filters of a link.
 pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
     let search = Search::parse(fields.get("q"));
-    let state = fields.get("state");
-    let states: &[RunState] = match state {
+
+    let states: &[RunState] = match fields.get("state") {
         "failed" => &[RunState::Failed],
         "lost" => &[RunState::Lost],
         "running" => &[RunState::Running, RunState::Assigned],
@@ -115,7 +110,7 @@ pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result
     let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
     Ok(v1::ListRunsRequest {
         // Runs in progress matter however old they are.
-        since_unix_ms: parse_instant("since", effective_since(fields, state), clock)?,
+        since_unix_ms: parse_instant("since", effective_since(fields), clock)?,
         until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
         task,
         states: states.iter().map(|state| i32::from(*state)).collect(),
@@ -129,10 +124,10 @@ pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result
     })
 }
 
-fn effective_since<'a>(fields: &'a Fields, state: &str) -> &'a str {
-    let is_of_all = fields.get("task").is_empty() && fields.get("queue").is_empty();
+fn effective_since(fields: &Fields) -> &str {
+    let is_of_all = !fields.has("task") && !fields.has("queue");
     match fields.get("since") {
-        "" if is_of_all && ["failed", "terminated"].contains(&state) => DEFAULT_SINCE,
+        "" if is_of_all && ["failed", "terminated"].contains(&fields.get("state")) => DEFAULT_SINCE,
         since => since,
     }
 }
@@ -144,8 +139,7 @@ pub(super) fn normalized_reason(run: &v1::Run) -> String {
         _ => String::new(),
     };
     let parts = [run.reason.as_str(), &line].map(mask_variable_words);
-    let parts = parts.iter().filter(|part| !part.is_empty());
-    parts.map(String::as_str).collect::<Vec<_>>().join(": ")
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ")
 }
 
 /// Replaces the words that differ between runs: those with digits, except for short numbers such as exit codes.
@@ -177,7 +171,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     }
     let since = request.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
     let mut filter = fields.with("reason", "").with("since", &since);
-    if fields.get("until").is_empty() {
+    if !fields.has("until") {
         // Newer runs are not included.
         filter = filter.with("until", &clock.now.to_string());
     }
@@ -189,32 +183,28 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         "ran" => sorting.sort(&mut runs, |run| run_duration_ms(visit, run)),
         _ => {}
     }
-    let mut page = Page {
-        tabs: build_filter_tabs(fields, ("runs", "state"), &STATE_FILTERS),
-        since: format_time_filter(effective_since(fields, fields.get("state")), clock),
+    let (groups, mut count) = if is_grouped { group_by_reason(visit, &runs) } else { Default::default() };
+    let (shown, more) = if is_grouped {
+        (&[][..], cursor_link(fields, "runs", &cursor, "Older runs"))
+    } else {
+        sorting.page(&runs, &cursor)
+    };
+    let is_whole = cursor.is_empty() && !fields.has("cursor");
+    if !is_whole && (is_grouped || !sorting.column.is_empty()) {
+        let verb = if is_grouped { "grouped" } else { "sorted" };
+        count += &format!(" Only {} runs are {verb} at a time.", format_number(PAGE_ITEMS_MAX.into()));
+    }
+    let page = Page {
+        since: format_time_filter(effective_since(fields), clock),
         until: format_time_filter(fields.get("until"), clock),
         query: fields.clone(),
         sorting,
-        count: String::new(),
+        count,
         filter: filter.to_query(),
-        rows: Vec::new(),
-        groups: Vec::new(),
-        more: String::new(),
+        rows: shown.iter().map(|run| RunRow::new(visit, run)).collect(),
+        groups,
+        more,
     };
-    if is_grouped {
-        (page.groups, page.count) = group_by_reason(visit, &runs);
-        if !cursor.is_empty() {
-            page.more = link(&fields.with("cursor", &cursor).to_url("runs"), "Older runs");
-        }
-    } else {
-        let (shown, more) = page.sorting.page(&runs, &cursor);
-        (page.rows, page.more) = (shown.iter().map(|run| RunRow::new(visit, run)).collect(), more);
-    }
-    let is_whole = cursor.is_empty() && fields.get("cursor").is_empty();
-    if !is_whole && (is_grouped || !page.sorting.column.is_empty()) {
-        let verb = if is_grouped { "grouped" } else { "sorted" };
-        page.count += &format!(" Only {} runs are {verb} at a time.", format_number(PAGE_ITEMS_MAX.into()));
-    }
     PageContent::new("Runs", &page)
 }
 
@@ -227,17 +217,18 @@ fn group_by_reason(visit: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameRe
     }
     groups.retain(|hash, _| chosen.is_empty() || hash == chosen);
     let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
-    let word = STATE_FILTERS.iter().find(|(value, _)| *value == state).map_or("", |(_, word)| *word);
+    let tasks: BTreeSet<u64> = runs.iter().filter_map(|run| Some(run.id?.task)).collect();
+    let word = FILTER_TABS.iter().find(|(value, _)| *value == state).map_or("", |(_, word)| *word);
     let count = format!(
         "{} of {}, {}.",
         format_count(runs.len() as u64, &format!("{} run", word.to_lowercase())),
-        format_count(distinct_tasks(&runs).len() as u64, "task"),
+        format_count(tasks.len() as u64, "task"),
         format_count(groups.len() as u64, "reason")
     );
     let mut groups: Vec<_> = groups.into_iter().collect();
     // The hash decides between equals, so that nothing moves.
     groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
-    let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(visit, hash, runs, groups.len()));
+    let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(visit, hash, runs));
     (largest.collect(), count)
 }
 
@@ -246,28 +237,19 @@ fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
     text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-fn distinct_tasks(runs: &[&v1::Run]) -> BTreeSet<u64> {
-    runs.iter().filter_map(|run| Some(run.id?.task)).collect()
-}
-
 /// Names the first tasks. Jobs without a name count once for each function.
 fn name_tasks(runs: &[&v1::Run]) -> String {
     let title = |run: &v1::Run| run.job_title.clone().filter(|_| run.task_name.is_none());
     let tasks: BTreeSet<_> = runs.iter().map(|run| title(run).unwrap_or_else(|| task_name_of_run(run))).collect();
-    let names: Vec<_> = tasks.iter().take(NAMED_TASKS_MAX).map(String::as_str).collect();
-    match tasks.len() - names.len() {
-        0 => names.join(", "),
-        others => format!("{} and {others} more", names.join(", ")),
-    }
+    name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX)
 }
 
-fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], group_count: usize) -> RunsWithSameReason {
+fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSameReason {
     let clock = &visit.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
     let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
-    // All runs of a group have the same state and reason.
-    let newest = runs.first().copied();
-    let state = newest.map_or(RunState::Unspecified, |run| run.state());
+    // A group is never empty, and all its runs have the same state and reason.
+    let state = runs[0].state();
     let size = format_number(runs.len() as u64);
     let (all, label) = match state {
         RunState::Failed | RunState::Terminated => ("all retry", format!("Retry {size}")),
@@ -278,11 +260,8 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run], group_count: 
     let rest = (runs.len() - shown) as u64;
     RunsWithSameReason {
         hash: hash.to_owned(),
-        is_open: group_count <= OPEN_GROUPS_MAX,
         count: size,
-        state: run_state_label(state),
-        kind: run_state_class(state),
-        reason: newest.map(normalized_reason).unwrap_or_default(),
+        reason: normalized_reason(runs[0]),
         tasks: name_tasks(runs),
         span: clock.range_html(first, last),
         has_all: runs.len() > 1 && !all.is_empty() && visit.is_allowed(Call::Retry),

@@ -15,7 +15,8 @@ use super::{DashboardState, redirect};
 use crate::backend::{Backend, InProcessTransport};
 use crate::problem::Problem;
 use askama::Template;
-use axum::extract::{Request, State};
+use axum::body::Body;
+use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -24,7 +25,7 @@ use data_encoding::HEXLOWER;
 use ring::hmac;
 use sched_core::hash;
 use sched_core::limits::SESSION_LIFETIME_MS;
-use sched_proto::rpc::Stub;
+use sched_proto::rpc::UnaryRpc;
 use sched_proto::v1::{CallerKey, FailureKind, LoginRequest, LogoutRequest, RequestKey, request_key};
 use sched_trust::{Secret, Token};
 use tokio::time::Instant;
@@ -59,12 +60,12 @@ pub(super) fn request_host(request: &Parts) -> Option<Authority> {
 
 /// Adds a new session to a response.
 pub(super) fn with_session(response: Response, root: &str, token: &Token) -> Response {
-    with_cookie(response, session_cookie(root, &token.to_text(), SESSION_LIFETIME_MS / 1000))
+    with_cookie(response, secret_cookie(session_cookie_name(root), root, &token.to_text(), SESSION_LIFETIME_MS / 1000))
 }
 
-/// Returns the cookie of a session. Other programs on the same host do not get it if they have paths of their own.
-fn session_cookie(root: &str, token: &str, lifetime_s: u64) -> String {
-    let name = session_cookie_name(root);
+/// Returns a cookie that holds a secret. Its path keeps it from other programs on the same host. It is `SameSite=Lax`, because with
+/// `Strict` a browser would not send it when it comes back from an identity provider.
+pub(super) fn secret_cookie(name: &str, root: &str, token: &str, lifetime_s: u64) -> String {
     format!("{name}={token}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax")
 }
 
@@ -74,11 +75,13 @@ pub(super) fn session_cookie_name(root: &str) -> &'static str {
 
 /// Turns the session of a request into its authorization. Returns whether it has one, and no other authorization.
 pub(super) fn set_authorization_from_cookie(request: &mut Parts, root: &str) -> bool {
-    if request.headers.contains_key(header::AUTHORIZATION) {
-        return false;
-    }
-    let token = cookie(&request.headers, session_cookie_name(root)).map(|token| format!("Bearer {token}"));
-    let Some(Ok(mut value)) = token.map(HeaderValue::try_from) else {
+    let token = cookie(&request.headers, session_cookie_name(root)).map(str::to_owned);
+    !request.headers.contains_key(header::AUTHORIZATION) && token.is_some_and(|token| set_bearer_token(request, &token))
+}
+
+/// Sets the `Authorization` header. Returns false if the token is not valid in a header.
+pub(super) fn set_bearer_token(request: &mut Parts, token: &str) -> bool {
+    let Ok(mut value) = HeaderValue::try_from(format!("Bearer {token}")) else {
         return false;
     };
     value.set_sensitive(true);
@@ -128,8 +131,7 @@ impl CsrfToken {
 }
 
 fn to_request_key(key: String) -> Option<RequestKey> {
-    let namespace = String::new();
-    let key = request_key::Key::Caller(CallerKey { namespace, key });
+    let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key });
     Some(RequestKey { key: Some(key) })
 }
 
@@ -156,10 +158,9 @@ impl<'a> LoginPage<'a> {
     }
 
     pub(super) fn respond(&self, status: StatusCode) -> Response {
-        match render_template(self) {
-            Ok(page) => respond(status, &HeaderMap::new(), assets::HTML_CONTENT_TYPE, page),
-            Err(problem) => problem.into_response(),
-        }
+        render_template(self)
+            .map(|page| respond(status, &HeaderMap::new(), assets::HTML_CONTENT_TYPE, page))
+            .into_response()
     }
 }
 
@@ -183,15 +184,18 @@ pub(super) fn login_link(page: &Uri, up: &str) -> String {
 }
 
 /// Shows the login page.
-pub(super) async fn show_login_form(State(ui): State<DashboardState>, request: Request) -> Response {
+pub(super) async fn show_login_form(State(ui): State<DashboardState>, uri: Uri) -> Response {
     confirm_quorum(&*ui.node).await;
-    let fields = Fields::parse(request.uri().query().unwrap_or_default().as_bytes());
+    let fields = Fields::from_query(&uri);
     LoginPage::new(&ui, fields.get("to"), "").respond(StatusCode::OK)
 }
 
 /// Exchanges a one-time token for a session.
-pub(super) async fn log_in(State(ui): State<DashboardState>, request: Request) -> Result<Response, Problem> {
-    let (mut parts, body) = request.into_parts();
+pub(super) async fn log_in(
+    State(ui): State<DashboardState>,
+    mut parts: Parts,
+    body: Body,
+) -> Result<Response, Problem> {
     let form = read_form(body).await?;
     let to = form.get("to");
     match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
@@ -207,28 +211,25 @@ async fn exchange_login_token_for_session(
 ) -> Result<Token, Problem> {
     let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
     let one_time: Token = given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
-    let authorization = HeaderValue::try_from(format!("Bearer {}", *one_time.to_text()));
-    let mut authorization = authorization.map_err(|_| refused("this is not a token".to_owned()))?;
-    authorization.set_sensitive(true);
-    parts.headers.insert(header::AUTHORIZATION, authorization);
+    if !set_bearer_token(parts, &one_time.to_text()) {
+        return Err(refused("this is not a token".to_owned()));
+    }
     let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
     let request = LoginRequest {
         request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
         secret_sha256: secret.hash().0.to_vec().into(),
         lifetime_ms: Some(SESSION_LIFETIME_MS),
     };
-    let parts = &*parts;
-    // The same key: the token is used once.
-    let reply = retry_until(Instant::now() + RETRY_TIMEOUT, || {
-        Stub::new(InProcessTransport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
-    });
-    let id = reply.await?.into_inner().token.map_or(0, |token| token.id);
+    let id = call_with_retries(ui, parts, request).await?.token.map_or(0, |token| token.id);
     Ok(Token::new(one_time.cluster, id, secret))
 }
 
 /// Ends a session on all nodes. This browser forgets it in any case.
-pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) -> Result<Response, Problem> {
-    let (mut parts, body) = request.into_parts();
+pub(super) async fn log_out(
+    State(ui): State<DashboardState>,
+    mut parts: Parts,
+    body: Body,
+) -> Result<Response, Problem> {
     let root = base_path(&*ui.node, &parts);
     // The token of `schedcli ui` is not a session, and stays.
     let is_session = set_authorization_from_cookie(&mut parts, &root);
@@ -242,16 +243,23 @@ pub(super) async fn log_out(State(ui): State<DashboardState>, request: Request) 
             LoginPage::new(&ui, "", &format!("{text}: {}", problem.failure.message)).respond(problem.status)
         }
     };
-    Ok(with_cookie(response, session_cookie(&root, "", 0)))
+    Ok(with_cookie(response, secret_cookie(session_cookie_name(&root), &root, "", 0)))
+}
+
+/// Repeats a call while the cluster cannot serve it. Each try has the same request key, so the call takes effect once.
+async fn call_with_retries<R: UnaryRpc + Clone>(
+    ui: &DashboardState,
+    parts: &Parts,
+    message: R,
+) -> Result<R::Reply, Problem> {
+    retry_until(Instant::now() + RETRY_TIMEOUT, || InProcessTransport::new(&ui.node, parts).unary(message.clone()))
+        .await
 }
 
 /// Revokes the token of a session.
 async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
     let request = LogoutRequest { request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())) };
-    let reply = retry_until(Instant::now() + RETRY_TIMEOUT, || {
-        Stub::new(InProcessTransport::new(&ui.node, parts)).unary(tonic::Request::new(request.clone()))
-    });
-    match reply.await {
+    match call_with_retries(ui, parts, request).await {
         // It was revoked already, perhaps by a try whose answer was lost.
         Err(problem) if !problem.has_kind(FailureKind::Unauthenticated) => Err(problem),
         _ => Ok(()),

@@ -3,15 +3,15 @@
 //! Each provider has its own address, so that one provider cannot pass off another's code as its own (RFC 9700, 4.4).
 
 use super::fields::Fields;
-use super::session::{self, LoginPage, with_cookie};
+use super::session::{self, LoginPage, secret_cookie, with_cookie};
 use super::visit::confirm_quorum;
 use super::{DashboardState, redirect};
 use crate::backend::SignOnGoal;
 use crate::problem::Problem;
 use axum::extract::{Path, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, StatusCode, Uri, header};
-use axum::response::Response;
+use axum::http::{StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
 use sched_core::limits::SIGN_ON_STEP_MS_MAX;
 
 /// A longer link to the first page would not fit a cookie.
@@ -31,18 +31,17 @@ pub(super) async fn handle(
     mut parts: Parts,
 ) -> Response {
     confirm_quorum(&*ui.node).await;
-    let query = Fields::parse(parts.uri.query().unwrap_or_default().as_bytes());
-    let step = if query.get("code").is_empty() && query.get("error").is_empty() {
+    let query = Fields::from_query(&parts.uri);
+    let step = if !query.has("code") && !query.has("error") {
         begin(&ui, &parts, &provider, &query).await
     } else {
         finish(&ui, &mut parts, &provider, &query).await
     };
-    let mut response = step.unwrap_or_else(|problem| {
+    let response = step.unwrap_or_else(|problem| {
         let text = format!("The sign-on failed: {}", problem.failure.message);
         LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }.respond(problem.status)
     });
-    response.headers_mut().insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    response
+    ([(header::CACHE_CONTROL, "no-store")], response).into_response()
 }
 
 async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
@@ -50,10 +49,7 @@ async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Field
     let back = sign_on_url(ui.node.public_url(), host.as_str(), provider);
     // The cookie must belong to the host to which the browser comes back. `moved` ends the circle behind a proxy that changes the host.
     let is_elsewhere = Uri::try_from(&back).is_ok_and(|back| back.host() != Some(host.host()));
-    if is_elsewhere
-        && query.get("moved").is_empty()
-        && ui.node.sign_on().providers().iter().any(|name| name == provider)
-    {
+    if is_elsewhere && !query.has("moved") && ui.node.sign_on().providers().iter().any(|name| name == provider) {
         return Ok(redirect(&query.with("moved", "1").to_url(&back)));
     }
     let goal = match (query.get("for"), query.get("to")) {
@@ -63,7 +59,10 @@ async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Field
     };
     let (url, ticket) = ui.node.sign_on().begin(parts, provider, back, goal).await?;
     let root = session::base_path(&*ui.node, parts);
-    Ok(with_cookie(redirect(&url), ticket_cookie(&root, &ticket, SIGN_ON_STEP_MS_MAX / 1000)))
+    Ok(with_cookie(
+        redirect(&url),
+        secret_cookie(&ticket_cookie_name(&root), &root, &ticket, SIGN_ON_STEP_MS_MAX / 1000),
+    ))
 }
 
 async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
@@ -87,14 +86,9 @@ async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &
             LoginPage { up: "../", command, ..LoginPage::new(ui, "", "") }.respond(StatusCode::OK)
         }
     };
-    Ok(with_cookie(response, ticket_cookie(&root, "", 0)))
+    Ok(with_cookie(response, secret_cookie(&ticket_cookie_name(&root), &root, "", 0)))
 }
 
 fn ticket_cookie_name(root: &str) -> String {
     format!("{}-sign-on", session::session_cookie_name(root))
-}
-
-/// With `SameSite=Strict`, the browser would not send it when it comes from the provider.
-fn ticket_cookie(root: &str, ticket: &str, lifetime_s: u64) -> String {
-    format!("{}={ticket}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax", ticket_cookie_name(root))
 }

@@ -6,6 +6,11 @@ use super::format::link;
 /// Rows of a page.
 pub(super) const ROWS_PER_PAGE: u32 = 50;
 
+/// Returns a link that continues a list at `cursor`, or nothing at the end of the list.
+pub(super) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) -> String {
+    if cursor.is_empty() { String::new() } else { link(&query.with("cursor", cursor).to_url(path), text) }
+}
+
 /// The order and the page that a link asks for: `sort=-last&skip=50`.
 pub(super) struct Sorting {
     path: &'static str,
@@ -38,6 +43,12 @@ impl Sorting {
         format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label))
     }
 
+    /// Returns the URL of the first, unsorted page of the list, with another value for one filter.
+    pub(super) fn tab_url(&self, field: &str, value: &str) -> String {
+        let first_page = self.query.with("cursor", "").with("skip", "").with("reason", "").with("sort", "");
+        first_page.with(field, value).to_url(self.path)
+    }
+
     /// Sorts items. Those without a value come last in both directions.
     pub(super) fn sort<T, K: Ord>(&self, items: &mut [T], key: impl Fn(&T) -> Option<K>) {
         items.sort_by(|a, b| match (key(a), key(b)) {
@@ -59,10 +70,10 @@ impl Sorting {
         }
         if end < items.len() {
             links += &link(&at(end), "Next page");
-        } else if !cursor.is_empty() {
+        } else {
             // The node may have looked at many and found few.
             let name = if items.len() < rows { "Continue the search" } else { "Next page" };
-            links += &link(&self.query.with("skip", "").with("cursor", cursor).to_url(self.path), name);
+            links += &cursor_link(&self.query.with("skip", ""), self.path, cursor, name);
         }
         (&items[first..end], links)
     }

@@ -1,6 +1,6 @@
 //! One task: whether it is well, its last and next run, and what it does. Then its durations, history and definition.
 
-use super::charts::{Occurrence, draw_durations};
+use super::charts::{DAY_MS, Occurrence, draw_durations};
 use super::format::{ViewerClock, escape, format_duration, link_addresses};
 use super::items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id};
 use super::run::fetch_newest_runs;
@@ -13,8 +13,7 @@ use sched_core::Timestamp;
 use sched_core::call::Call;
 use sched_core::ids::TaskRef;
 use sched_core::task::{catch_panic, compile_schedule};
-use sched_core::text::mask_passwords;
-use sched_core::text::strip_escape_sequences;
+use sched_core::text::{mask_passwords, strip_escape_sequences};
 use sched_document::{Document, name, yaml};
 use sched_proto::action::Action;
 use sched_proto::convert::to_wire;
@@ -39,7 +38,6 @@ const SHOWN_FIELDS: [(&str, &str); 6] = [
 ];
 /// Number of future occurrences to list.
 const UPCOMING_LISTED_MAX: usize = 5;
-const DAY_MS: i64 = 86_400_000;
 /// How far ahead occurrences are looked for. The next one is always shown.
 const UPCOMING_HORIZON_MS: i64 = 14 * DAY_MS;
 /// How far ahead changes of the clock are shown.
@@ -78,7 +76,7 @@ struct Page {
     created: String,
     definition: String,
     /// Each with its time as HTML.
-    revisions: Vec<(v1::Revision, String)>,
+    revisions: Vec<(String, v1::Revision)>,
 }
 
 /// A run or a line of the ledger.
@@ -90,14 +88,9 @@ struct HistoryLine {
     row: RunRow,
 }
 
-/// Reads a task that is given by its id or its name. The link can name the namespace.
-fn task_ref(visit: &PageRequest, task: &str) -> v1::TaskRef {
-    to_wire::task_ref(&TaskRef::parse(task, visit.query.get("namespace")))
-}
-
 /// Returns the task with an id or a name, and its ledger.
 pub(super) async fn fetch_task(visit: &PageRequest, task: &str) -> Result<v1::GetTaskReply, Problem> {
-    let task = Some(task_ref(visit, task));
+    let task = Some(to_wire::task_ref(&TaskRef::parse(task, visit.query.get("namespace"))));
     visit.read_local(v1::GetTaskRequest { task }).await
 }
 
@@ -106,9 +99,9 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
     let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
     let (lines, runs, ahead, revisions) = tokio::try_join!(
         explain(visit, Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
-        fetch_newest_runs(visit, task.id, None, RUNS_MAX),
+        fetch_newest_runs(visit, Some(task.id), &[], RUNS_MAX),
         fetch_upcoming(visit, &task),
-        fetch_revisions(visit, task.id),
+        visit.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
     )?;
     let (clock, document) = (&visit.clock, to_document(&task)?);
     let marks = build_chart_marks(visit, &runs, &ledger);
@@ -144,7 +137,11 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
         history,
         created: format_creation_info(clock, &task),
         definition: to_yaml(&document)?,
-        revisions,
+        revisions: revisions
+            .revisions
+            .into_iter()
+            .map(|revision| (clock.short_html(revision.at_unix_ms), revision))
+            .collect(),
     };
     PageContent::new(&page.task.name, &page)
 }
@@ -182,17 +179,6 @@ pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec
     let request = v1::ExplainRequest { subject: Some(subject) };
     let lines = visit.read_local(request).await?.lines;
     Ok(lines.iter().map(|line| visit.clock.localize_instants(&strip_escape_sequences(line))).collect())
-}
-
-/// Returns the definitions that a task has had, each with its time as HTML.
-async fn fetch_revisions(visit: &PageRequest, id: u64) -> Result<Vec<(v1::Revision, String)>, Problem> {
-    let task = task_ref_by_id(id);
-    let revisions = visit.read_local(v1::ListRevisionsRequest { task }).await?.revisions;
-    let with_time = |revision: v1::Revision| {
-        let at = visit.clock.short_html(revision.at_unix_ms);
-        (revision, at)
-    };
-    Ok(revisions.into_iter().map(with_time).collect())
 }
 
 /// Returns the next occurrences.
@@ -251,10 +237,10 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
             LedgerFact::Skipped => "skip-mark",
             _ => continue,
         };
-        let (at, title) = (line.last_unix_ms(), format!("{} {}", line.count, State(line.fact())));
+        let at = line.last_unix_ms();
         if at >= oldest {
-            let (link, title) = ("#runs".to_owned(), format!("{title}, {}", clock.format_short(at)));
-            marks.push(Occurrence { class, due: at, ms: 0, link, title });
+            let title = format!("{} {}, {}", line.count, State(line.fact()), clock.format_short(at));
+            marks.push(Occurrence { class, due: at, ms: 0, link: "#runs".to_owned(), title });
         }
     }
     marks.sort_by_key(|mark| mark.due);
@@ -268,10 +254,8 @@ fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v
         HistoryLine { due: run.scheduled_at_unix_ms, run: run_link(visit, &row.id, &row.id), row }
     };
     let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
-    let oldest = match runs.len() < RUNS_MAX as usize {
-        true => i64::MIN,
-        false => runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms),
-    };
+    let oldest =
+        runs.last().filter(|_| runs.len() >= RUNS_MAX as usize).map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
     let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(visit, task, line));
     lines.extend(of_ledger.filter(|line| line.due >= oldest));
     lines.sort_by_key(|line| std::cmp::Reverse(line.due));
@@ -279,9 +263,6 @@ fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v
 }
 
 fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> Option<HistoryLine> {
-    let several = |count: u64| {
-        if count > 1 { format!("{count} starts") } else { String::new() }
-    };
     let (state, kind) = match line.fact() {
         LedgerFact::Unspecified => return None,
         LedgerFact::Missed => ("MISSED", "missed"),
@@ -292,7 +273,7 @@ fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> 
     let has_action = kind == "missed" && visit.is_allowed(Call::Backfill);
     Some(HistoryLine {
         due: last,
-        run: several(line.count),
+        run: if line.count > 1 { format!("{} starts", line.count) } else { String::new() },
         row: RunRow {
             id: format!("line-{last}"),
             state: state.to_owned(),

@@ -13,30 +13,10 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, TaskOrder, TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A link that selects the rows of a list.
-pub(super) struct FilterTab {
-    pub(super) link: String,
-    pub(super) name: &'static str,
-    pub(super) is_current: bool,
-}
-
-/// Returns a link for each value of a field of the query.
-pub(super) fn build_filter_tabs(
-    query: &Fields,
-    (path, field): (&str, &str),
-    all: &[(&str, &'static str)],
-) -> Vec<FilterTab> {
-    let first_page = query.with("cursor", "").with("skip", "").with("reason", "").with("sort", "");
-    let tab = |(value, name): &(&str, &'static str)| FilterTab {
-        link: first_page.with(field, value).to_url(path),
-        name,
-        is_current: *value == query.get(field),
-    };
-    all.iter().map(tab).collect()
-}
-
-/// Which tasks are shown. The node has an index for each.
-const TASK_FILTERS: [(&str, &str); 9] = [
+/// The query parameter that the tabs set.
+const FILTER_FIELD: &str = "show";
+/// Value and label of each tab. The node has an index for each of these filters.
+const FILTER_TABS: [(&str, &str); 9] = [
     ("", "All"),
     ("failing", "Failing"),
     ("running", "Running or waiting"),
@@ -54,15 +34,14 @@ struct Page {
     may_change: bool,
     may_submit: bool,
     query: Fields,
-    tabs: Vec<FilterTab>,
     namespaces: BTreeSet<String>,
     sorting: Sorting,
     count: String,
-    /// Label, class and number of each condition, if all tasks of the list were read.
-    conditions: Vec<(&'static str, &'static str, usize)>,
+    /// Number of tasks in each condition, if all tasks of the list were read.
+    conditions: BTreeMap<Condition, usize>,
     filter: String,
     rows: Vec<TaskRow>,
-    all: String,
+    has_exact_count: bool,
     all_count: String,
     more: String,
 }
@@ -70,23 +49,19 @@ struct Page {
 /// Returns the call behind the filters of a link.
 pub(super) fn build_list_request(fields: &Fields) -> v1::ListTasksRequest {
     let search = Search::parse(fields.get("q"));
-    let order = match fields.get("show") {
-        "failing" => TaskOrder::Failing,
-        "missed" => TaskOrder::Missed,
-        "paused" => TaskOrder::Paused,
-        "due" => TaskOrder::Due,
-        "running" | "failed" | "finished" | "terminated" => TaskOrder::Unspecified,
-        _ => TaskOrder::Name,
-    };
-    let state = match fields.get("show") {
-        "running" => Some(TaskState::Running),
-        "failed" => Some(TaskState::Failed),
-        "finished" => Some(TaskState::Finished),
-        "terminated" => Some(TaskState::Terminated),
-        _ => None,
+    let (order, state) = match fields.get("show") {
+        "failing" => (TaskOrder::Failing, None),
+        "missed" => (TaskOrder::Missed, None),
+        "paused" => (TaskOrder::Paused, None),
+        "due" => (TaskOrder::Due, None),
+        "running" => (TaskOrder::Unspecified, Some(TaskState::Running)),
+        "failed" => (TaskOrder::Unspecified, Some(TaskState::Failed)),
+        "finished" => (TaskOrder::Unspecified, Some(TaskState::Finished)),
+        "terminated" => (TaskOrder::Unspecified, Some(TaskState::Terminated)),
+        _ => (TaskOrder::Name, None),
     };
     // Prefixes of names have an index.
-    let is_beginning = order == TaskOrder::Name && fields.get("within").is_empty();
+    let is_beginning = order == TaskOrder::Name && !fields.has("within");
     let (name, text) = match is_beginning {
         true => (search.text, String::new()),
         false => (String::new(), search.text),
@@ -112,11 +87,11 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let at_most = u64::from(PAGE_ITEMS_MAX);
     // Few tasks are read whole, so that they can be counted.
     let is_small = !status.counts_hidden && status.tasks <= at_most;
-    let limit = if is_small || !fields.get("sort").is_empty() { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
+    let limit = if is_small || fields.has("sort") { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
     let request = |fields: &Fields| v1::ListTasksRequest { limit, ..build_list_request(fields) };
     let mut reply = visit.read_local(request(&fields)).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
-    let by_beginning = is_search && fields.get("show").is_empty() && fields.get("within").is_empty();
+    let by_beginning = is_search && !fields.has("show") && !fields.has("within");
     if by_beginning && reply.tasks.is_empty() && reply.cursor.is_empty() {
         fields = fields.with("within", "1");
         reply = visit.read_local(request(&fields)).await?;
@@ -125,11 +100,11 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     sort_tasks(&sorting, &mut reply.tasks);
     let (shown, mut more) = sorting.page(&reply.tasks, &reply.cursor);
     let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(visit, task)).collect();
-    if by_beginning && reply.cursor.is_empty() && fields.get("within").is_empty() {
+    if by_beginning && reply.cursor.is_empty() && !fields.has("within") {
         let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
         more += &link(&within, "Names that contain this text");
     }
-    let (read, is_whole) = (reply.tasks.len() as u64, reply.cursor.is_empty() && fields.get("cursor").is_empty());
+    let (read, is_whole) = (reply.tasks.len() as u64, reply.cursor.is_empty() && !fields.has("cursor"));
     let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
     let namespaces = reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
     let allowed = visit.access.rights.all_namespaces();
@@ -138,7 +113,6 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         may_change: visit.is_allowed(Call::Pause),
         may_submit: visit.is_allowed(Call::Submit),
         query: fields.clone(),
-        tabs: build_filter_tabs(&fields, ("tasks", "show"), &TASK_FILTERS),
         namespaces: namespaces.chain(allowed).chain(request(&fields).namespace).collect(),
         count: match all {
             _ if !is_whole && !sorting.column.is_empty() => {
@@ -153,10 +127,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         // Newer tasks are not included.
         filter: fields.with("cursor", "").with("before", &visit.clock.now.to_string()).to_query(),
         rows,
-        all: match all {
-            Some(all) => format!("All {} that match", format_number(all)),
-            None => "All that match".to_owned(),
-        },
+        has_exact_count: all.is_some(),
         all_count: all.map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
         more,
     };
@@ -174,18 +145,17 @@ fn sort_tasks(sorting: &Sorting, tasks: &mut [v1::Task]) {
     }
 }
 
-fn count_conditions(tasks: &[v1::Task]) -> Vec<(&'static str, &'static str, usize)> {
-    let mut counts: BTreeMap<Condition, usize> = BTreeMap::new();
+fn count_conditions(tasks: &[v1::Task]) -> BTreeMap<Condition, usize> {
+    let mut counts = BTreeMap::new();
     for task in tasks {
         *counts.entry(Condition::of(task)).or_default() += 1;
     }
-    let counts = counts.into_iter().map(|(condition, count)| (condition.label_and_class(), count));
-    counts.map(|((label, class), count)| (label, class, count)).collect()
+    counts
 }
 
 /// Returns how many tasks there are on all pages, if the cluster counts them.
 fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
-    if status.counts_hidden || !fields.get("q").is_empty() || !fields.get("namespace").is_empty() {
+    if status.counts_hidden || fields.has("q") || fields.has("namespace") {
         return None;
     }
     match fields.get("show") {

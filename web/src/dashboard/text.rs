@@ -1,12 +1,13 @@
 //! The output of runs as HTML: each line with its number, which is a link, its time, and the terminal's colours as classes. All else is plain text.
 
 use super::format::{ViewerClock, escape};
+use super::task_form::normalize_line_ends;
 use sched_core::text::{is_safe_to_display, parse_escape_sequence};
 use sched_proto::v1::LogsChunk;
 use std::fmt::Write as _;
 
 /// A line of output, or the part of it that is in one chunk.
-#[derive(Clone, PartialEq, Eq, Default, Debug)]
+#[derive(Debug)]
 pub(super) struct Line {
     pub(super) offset: u64,
     /// From 1; 0 if unknown.
@@ -42,7 +43,7 @@ pub(super) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
 }
 
 /// Turns output into HTML, line by line.
-#[derive(Clone, Default, Debug)]
+#[derive(Default, Debug)]
 pub(super) struct AnsiRenderer {
     /// The attempt that links name.
     attempt: u32,
@@ -110,9 +111,8 @@ impl AnsiRenderer {
         if text.is_empty() {
             return;
         }
-        let text = String::from_utf8_lossy(text);
         // Programs that draw a progress bar return to the beginning of the line.
-        let text = text.replace("\r\n", "\n").replace('\r', "\n");
+        let text = normalize_line_ends(&String::from_utf8_lossy(text));
         let shown = |c: char| {
             if c == '\n' || c == '\t' || is_safe_to_display(c) { c } else { '\u{fffd}' }
         };
@@ -131,7 +131,10 @@ impl AnsiRenderer {
         for code in codes.split(|byte| *byte == b';' || *byte == b':') {
             let code = std::str::from_utf8(code).unwrap_or_default();
             match code.parse::<u8>().unwrap_or(0) {
-                0 => (self.colour, self.is_bold) = (None, false),
+                0 => {
+                    self.colour = None;
+                    self.is_bold = false;
+                }
                 1 => self.is_bold = true,
                 22 => self.is_bold = false,
                 code @ (30..=37 | 90..=97) => self.colour = Some(code % 10),

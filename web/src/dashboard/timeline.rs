@@ -1,6 +1,6 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
-use super::charts::{Range, draw_starts_chart, draw_time_axis, draw_timeline_row};
+use super::charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket};
 use super::format::{ViewerClock, format_count, format_duration, link};
 use super::queues::runs_filter;
 use super::runs::parse_instant;
@@ -15,8 +15,7 @@ use sched_proto::v1;
 use std::collections::BTreeMap;
 
 const HOUR_MS: i64 = 3_600_000;
-const DAY_MS: i64 = 24 * HOUR_MS;
-/// Half the range when the link names none.
+/// How far back the timeline begins if the URL names no range. It then covers a day, with now in the middle.
 const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
 /// Tasks that are shown; those with failures come first when there are more.
 const ROWS_MAX: u32 = 100;
@@ -35,7 +34,6 @@ struct Page {
     rows: Vec<Row>,
     more: String,
     has_lateness: bool,
-    hours: Vec<String>,
     lateness: Vec<DayLateness>,
     lateness_link: String,
 }
@@ -55,7 +53,7 @@ struct DayLateness {
     hours: Vec<HourLateness>,
 }
 
-#[derive(Clone, Default)]
+#[derive(Default)]
 struct HourLateness {
     text: String,
     is_late: bool,
@@ -65,13 +63,9 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
     let from = parse_instant("from", fields.get("from"), clock)?;
     let to = parse_instant("to", fields.get("to"), clock)?;
-    let range = match (from, to) {
-        (None, None) => Range { from: clock.now - DEFAULT_HALF_RANGE_MS, to: clock.now + DEFAULT_HALF_RANGE_MS },
-        (from, to) => Range {
-            from: from.unwrap_or(clock.now),
-            to: to.unwrap_or_else(|| from.unwrap_or(clock.now).saturating_add(DAY_MS)),
-        },
-    };
+    let is_default = from.is_none() && to.is_none();
+    let from = from.unwrap_or(if is_default { clock.now - DEFAULT_HALF_RANGE_MS } else { clock.now });
+    let range = Range { from, to: to.unwrap_or(from.saturating_add(DAY_MS)) };
     let search = Search::parse(fields.get("q"));
     let request = v1::TimelineRequest {
         from_unix_ms: range.from,
@@ -85,35 +79,29 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let reply = visit.read_local(request).await?;
     let may_count = visit.is_allowed(Call::Minutes);
     let minutes = match may_count {
-        true => draw_starts_chart(&fetch_minutes(visit, range.from, range.to).await?, range, clock, ""),
+        true => draw_starts_chart(&fetch_minutes(visit, range.from, range.to).await?, range, clock),
         false => String::new(),
     };
-    let wants_lateness = may_count && !fields.get("late").is_empty();
+    let wants_lateness = may_count && fields.has("late");
     let lateness = match wants_lateness {
         true => hourly_lateness(&fetch_minutes(visit, clock.now - 7 * DAY_MS, clock.now).await?, clock),
         false => Vec::new(),
     };
-    let shown = reply.tasks.len() as u64;
+    let hint = match (reply.more, fields.has("q")) {
+        (true, false) => "; there are more. Choose a shorter time, or search.",
+        (true, true) => "; there may be more. Choose a shorter time, or search for the beginning of a name.",
+        (false, _) => "",
+    };
     let page = Page {
         from: clock.format_for_input(range.from),
         to: clock.format_for_input(range.to),
         query: fields.get("q").to_owned(),
         ranges: range_links(visit, range),
         minutes,
-        axis: draw_time_axis(range, clock, ""),
+        axis: draw_time_axis(range, clock),
         rows: reply.tasks.iter().map(|task| task_row(task, range, clock.now)).collect(),
-        more: match (reply.more, fields.get("q").is_empty()) {
-            (true, true) => {
-                format!("{}; there are more. Choose a shorter time, or search.", format_count(shown, "task"))
-            }
-            (true, false) => format!(
-                "{}; there may be more. Choose a shorter time, or search for the beginning of a name.",
-                format_count(shown, "task")
-            ),
-            (false, _) => format_count(shown, "task"),
-        },
+        more: format_count(reply.tasks.len() as u64, "task") + hint,
         has_lateness: wants_lateness,
-        hours: (0..24).map(|hour| format!("{hour:02}")).collect(),
         lateness,
         lateness_link: match may_count && !wants_lateness {
             true => link(&fields.with("late", "1").to_url("timeline"), "Lateness of the last 7 days"),
@@ -124,8 +112,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 }
 
 pub(super) async fn fetch_minutes(visit: &PageRequest, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
-    let request = v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to };
-    visit.read_local(request).await
+    visit.read_local(v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to }).await
 }
 
 fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
@@ -146,7 +133,7 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
             None => format!("tasks/{}", task.id),
         },
         text: parts.join(", "),
-        chart: draw_timeline_row(task, range, now, ""),
+        chart: draw_timeline_row(task, range, now),
     }
 }
 
@@ -172,7 +159,7 @@ fn range_links(visit: &PageRequest, range: Range) -> String {
 /// Returns the beginning and end of the current night, or of the next one during the day.
 fn night_range(clock: &ViewerClock) -> (i64, i64) {
     let at = |unix_ms: i64, time: &str| {
-        let day = clock.to_zoned(unix_ms).map(|at| at.strftime("%Y-%m-%d").to_string()).unwrap_or_default();
+        let day = clock.format_with(unix_ms, "%Y-%m-%d");
         sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
     };
     let morning = at(clock.now, "08:00");
@@ -184,37 +171,29 @@ fn night_range(clock: &ViewerClock) -> (i64, i64) {
 
 /// Returns the 99th percentile of lateness for each hour of each day.
 fn hourly_lateness(reply: &v1::MinutesReply, clock: &ViewerClock) -> Vec<DayLateness> {
-    let mut days: BTreeMap<String, Vec<Vec<u64>>> = BTreeMap::new();
+    let mut days: BTreeMap<String, [Vec<u64>; 24]> = BTreeMap::new();
     for minute in &reply.past {
         let Some(at) = clock.to_zoned(minute.begins_unix_ms) else {
             continue;
         };
-        let hours = days.entry(at.strftime("%Y-%m-%d").to_string()).or_insert_with(|| vec![Vec::new(); 24]);
-        let Some(buckets) = usize::try_from(at.hour()).ok().and_then(|hour| hours.get_mut(hour)) else {
-            continue;
-        };
+        let hours = days.entry(at.strftime("%Y-%m-%d").to_string()).or_default();
+        let buckets = &mut hours[at.hour() as usize];
         buckets.resize(buckets.len().max(minute.started.len()), 0);
         for (sum, runs) in buckets.iter_mut().zip(&minute.started) {
             *sum += u64::from(*runs);
         }
     }
     let hour = |buckets: &Vec<u64>| {
-        let all: u64 = buckets.iter().sum();
-        if all == 0 {
+        let Some(bucket) = p99_bucket(buckets.iter().copied()) else {
             return HourLateness::default();
-        }
-        let mut left = all - all / 100;
-        let bucket = buckets.iter().position(|runs| {
-            left = left.saturating_sub(*runs);
-            left == 0
-        });
-        let most = bucket.and_then(|bucket| reply.late_ms_max.get(bucket)).copied();
+        };
+        let most = reply.late_ms_max.get(bucket).copied();
         HourLateness {
             text: most.map_or_else(|| "later".to_owned(), format_duration),
             is_late: most.is_none_or(|most| most > LATE_THRESHOLD_MS),
         }
     };
-    let day = |(name, hours): (String, Vec<Vec<u64>>)| DayLateness { name, hours: hours.iter().map(hour).collect() };
+    let day = |(name, hours): (String, [Vec<u64>; 24])| DayLateness { name, hours: hours.iter().map(hour).collect() };
     days.into_iter().rev().map(day).collect()
 }
 

@@ -17,8 +17,7 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_proto::metadata::{UNCONFIRMED_READ, set_local_read};
 use sched_proto::rpc::{Stub, UnaryRpc};
-use sched_proto::v1::scheduler_client::SchedulerClient;
-use sched_proto::v1::{FailureKind, StatusReply, StatusRequest};
+use sched_proto::v1::{FailureKind, StatusRequest};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
@@ -88,57 +87,28 @@ pub(super) async fn read_form(body: Body) -> Result<Fields, Problem> {
     Ok(Fields::parse(&bytes))
 }
 
-/// A page in the navigation.
-struct Tab {
-    name: &'static str,
-    path: &'static str,
-    is_current: bool,
-}
-
+/// The pages in the navigation: name, and the strokes of its icon on a grid of 16 by 16. The path is the name in lower case.
 const TABS: [(&str, &str); 8] = [
-    ("Now", "now"),
-    ("Tasks", "tasks"),
-    ("Runs", "runs"),
-    ("Queues", "queues"),
-    ("Timeline", "timeline"),
-    ("Workers", "workers"),
-    ("Channels", "channels"),
-    ("Cluster", "cluster"),
+    ("Now", "M1 8h3l2.5-6 3 12L12 8h3"),
+    ("Tasks", "M2 3.5h12V14H2zM2 7h12M5 1.5v3M11 1.5v3"),
+    ("Runs", "M4 2l9 6-9 6z"),
+    ("Queues", "M2 3v10M5.5 3v10M9 8h6M12.5 5.5L15 8l-2.5 2.5"),
+    ("Timeline", "M2 3h6M5 8h9M3 13h7"),
+    ("Workers", "M2 2h12v5H2zM2 9h12v5H2zM5 4.5h1M5 11.5h1"),
+    ("Channels", "M2 12h12l-2-3V6a4 4 0 0 0-8 0v3zM7 14.5h2"),
+    ("Cluster", "M8 1l6 3.5v7L8 15l-6-3.5v-7zM2 4.5L8 8l6-3.5M8 8v7"),
 ];
-
-impl Tab {
-    /// Returns the strokes of its icon, on a grid of 16 by 16.
-    fn icon(&self) -> &'static str {
-        match self.path {
-            "now" => "M1 8h3l2.5-6 3 12L12 8h3",
-            "tasks" => "M2 3.5h12V14H2zM2 7h12M5 1.5v3M11 1.5v3",
-            "runs" => "M4 2l9 6-9 6z",
-            "queues" => "M2 3v10M5.5 3v10M9 8h6M12.5 5.5L15 8l-2.5 2.5",
-            "timeline" => "M2 3h6M5 8h9M3 13h7",
-            "workers" => "M2 2h12v5H2zM2 9h12v5H2zM5 4.5h1M5 11.5h1",
-            "channels" => "M2 12h12l-2-3V6a4 4 0 0 0-8 0v3zM7 14.5h2",
-            _ => "M8 1l6 3.5v7L8 15l-6-3.5v-7zM2 4.5L8 8l6-3.5M8 8v7",
-        }
-    }
-}
-
-struct PageNotice {
-    kind: &'static str,
-    text: String,
-}
 
 #[derive(Template)]
 #[template(path = "layout.html")]
 struct Layout<'a> {
-    title: &'a str,
+    visit: &'a PageRequest,
     up: &'a str,
     version: &'a str,
-    pages: Vec<Tab>,
-    zone: &'a str,
-    is_session: bool,
-    user: &'a str,
-    notes: Vec<PageNotice>,
-    content: &'a str,
+    current_tab: &'a str,
+    /// Class and message of each note above the content. Empty messages are not shown.
+    notes: [(&'a str, &'a str); 3],
+    content: &'a PageContent,
 }
 
 impl PageRequest {
@@ -152,7 +122,7 @@ impl PageRequest {
         let root = session::base_path(&*ui.node, &parts);
         let is_session = session::set_authorization_from_cookie(&mut parts, &root);
         let access = ui.node.authenticate(&parts, &[]).await?;
-        let query = Fields::parse(parts.uri.query().unwrap_or_default().as_bytes());
+        let query = Fields::from_query(&parts.uri);
         let (zone, name) = viewer_zone(&ui, &parts, &query);
         let now = ui.node.now().as_millis();
         Ok(Self {
@@ -168,41 +138,37 @@ impl PageRequest {
         })
     }
 
-    /// Returns a client with the caller's rights.
-    pub(super) fn grpc_client(&self) -> SchedulerClient<InProcessTransport> {
-        SchedulerClient::new(InProcessTransport::new(&self.ui.node, &self.parts))
+    /// Returns a transport that makes calls with the caller's token.
+    pub(super) fn transport(&self) -> InProcessTransport {
+        InProcessTransport::new(&self.ui.node, &self.parts)
     }
 
-    /// Returns a call that this node answers from its own tables. They were brought up to date once for all calls of a page.
-    pub(super) fn local_request<T>(&self, message: T) -> tonic::Request<T> {
+    /// Makes a call with the caller's rights, and returns its reply.
+    pub(super) async fn send<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+        self.transport().unary(message).await
+    }
+
+    /// Reads from this node's own tables, which were brought up to date once for all calls of the page.
+    pub(super) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
         let mut request = tonic::Request::new(message);
         request.metadata_mut().insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
         set_local_read(request.metadata_mut());
-        request
+        Ok(Stub::new(self.transport()).unary(request).await?.into_inner())
     }
 
-    /// Makes a [local request](Self::local_request), and returns its reply.
-    pub(super) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
-        let stub = Stub::new(InProcessTransport::new(&self.ui.node, &self.parts));
-        Ok(stub.unary(self.local_request(message)).await?.into_inner())
-    }
-
-    /// Returns a call that the leader answers, which alone knows workers and the progress of runs. Without a quorum, this node does.
-    pub(super) fn leader_request<T>(&self, message: T) -> tonic::Request<T> {
-        match self.is_confirmed {
-            true => tonic::Request::new(message),
-            false => self.local_request(message),
-        }
+    /// Reads from the leader, which alone knows the workers and the progress of runs. Without a quorum, reads from this node.
+    pub(super) async fn read_from_leader<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+        if self.is_confirmed { self.send(message).await } else { self.read_local(message).await }
     }
 
     /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
     pub(super) async fn stale_data_warning(&self) -> String {
-        let Ok(status) = self.grpc_client().status(self.local_request(StatusRequest {})).await else {
+        let Ok(status) = self.read_local(StatusRequest {}).await else {
             return "No quorum has confirmed this page. Changes are not possible.".to_owned();
         };
-        let StatusReply { node, leader, state_unix_ms: known, .. } = status.into_inner();
+        let (node, known) = (status.node, status.state_unix_ms);
         let age = format_duration(self.clock.now.abs_diff(known));
-        let problem = match leader {
+        let problem = match status.leader {
             Some(_) => "The leader does not answer.",
             None => "There is no leader.",
         };
@@ -237,46 +203,28 @@ impl PageRequest {
         session::cookie(&self.parts.headers, MESSAGE_COOKIE).is_some()
     }
 
-    /// Returns the page that the caller sees, as a link from the folder of all pages.
-    pub(super) fn relative_url(&self) -> String {
-        let path = self.parts.uri.path();
-        self.query.to_url(path.strip_prefix(UI_PATH_PREFIX).unwrap_or("now"))
-    }
-
     /// Completes a page for this viewer.
     pub(super) fn respond(&self, content: &PageContent) -> Response {
-        self.respond_with(content, &CsrfToken::new(&self.parts.headers), &self.relative_url())
+        let page = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or("now");
+        self.respond_with(content, &CsrfToken::new(&self.parts.headers), &self.query.to_url(page))
     }
 
     /// Completes a page. Its forms have this key, and lead back to `back`.
     pub(super) fn respond_with(&self, content: &PageContent, key: &CsrfToken, back: &str) -> Response {
         let message = session::cookie(&self.parts.headers, MESSAGE_COOKIE);
         let message = Fields::parse(message.unwrap_or_default().as_bytes());
-        let note = |kind: &'static str, text: &str| {
-            let text = text.to_owned();
-            (!text.is_empty()).then_some(PageNotice { kind, text })
-        };
-        let notes = [
-            note("bad", &content.warning),
-            note("bad result", message.get("bad")),
-            note("good result", message.get("good")),
-        ];
         let path = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
-        let tab = |(name, path_of_tab): (&'static str, &'static str)| Tab {
-            name,
-            path: path_of_tab,
-            is_current: path.split('/').next() == Some(path_of_tab),
-        };
         let page = Layout {
-            title: &content.title,
+            visit: self,
             up: &self.up,
             version: assets::version(),
-            pages: TABS.map(tab).into(),
-            zone: &self.clock.name,
-            is_session: self.is_session,
-            user: &self.access.name,
-            notes: notes.into_iter().flatten().collect(),
-            content: &content.html,
+            current_tab: path.split('/').next().unwrap_or_default(),
+            notes: [
+                ("bad", &content.warning),
+                ("bad result", message.get("bad")),
+                ("good result", message.get("good")),
+            ],
+            content,
         };
         let hidden =
             |name: &str, text: &str| format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(text));
@@ -299,8 +247,7 @@ impl PageRequest {
     pub(super) fn redirect(&self, to: &str, is_good: bool, message: &str) -> Response {
         let kind = if is_good { "good" } else { "bad" };
         // Browsers limit cookies to 4 KiB.
-        let message: String = message.chars().take(400).collect();
-        let message = Fields::default().with(kind, &message).to_query();
+        let message = Fields::default().with(kind, &format!("{message:.400}")).to_query();
         let cookie = format!("{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax", self.root);
         with_cookie(redirect(to), cookie)
     }
@@ -320,9 +267,8 @@ pub(super) fn relative_path_to_ui_root(path: &str) -> String {
 /// Returns the viewer's time zone: the one in the link, or the one that the browser remembers.
 fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone, String) {
     let remembered = Fields::parse(session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default().as_bytes());
-    let remembered = remembered.iter().next().map(|(name, _)| name.to_owned());
-    let names = [Some(query.get("tz").to_owned()), remembered];
-    let known = names.into_iter().flatten().find_map(|name| Some((ui.node.time_zones().zone(&name)?, name)));
+    let mut names = [query.get("tz")].into_iter().chain(remembered.iter().next().map(|(name, _)| name));
+    let known = names.find_map(|name| Some((ui.node.time_zones().zone(name)?, name.to_owned())));
     known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
 }
 

@@ -3,7 +3,8 @@
 use super::fields::Fields;
 use super::format::{format_count, format_duration, link};
 use super::items::RunRow;
-use super::sorting::ROWS_PER_PAGE;
+use super::run::fetch_newest_runs;
+use super::sorting::{ROWS_PER_PAGE, cursor_link};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -44,33 +45,19 @@ struct WorkerCard {
 
 /// Returns one page of workers.
 pub(super) async fn fetch_workers(visit: &PageRequest, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
-    let request = visit.leader_request(v1::WorkersRequest { limit, cursor: cursor.to_owned() });
-    Ok(visit.grpc_client().workers(request).await?.into_inner())
+    visit.read_from_leader(v1::WorkersRequest { limit, cursor: cursor.to_owned() }).await
 }
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let held = v1::ListRunsRequest {
-        states: vec![RunState::Assigned.into(), RunState::Running.into()],
-        limit: PAGE_ITEMS_MAX,
-        ..v1::ListRunsRequest::default()
-    };
-    let ended = v1::ListRunsRequest {
-        states: vec![RunState::Finished.into(), RunState::Failed.into()],
-        limit: ENDED_RUNS_READ_MAX,
-        ..v1::ListRunsRequest::default()
-    };
     let (reply, held, ended) = tokio::try_join!(
         fetch_workers(visit, ROWS_PER_PAGE, visit.query.get("cursor")),
-        visit.read_local(held),
-        visit.read_local(ended)
+        fetch_newest_runs(visit, None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
+        fetch_newest_runs(visit, None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
     )?;
     let page = Page {
         may_drain: visit.is_allowed(Call::DrainWorker),
-        cards: reply.workers.into_iter().map(|worker| build_card(visit, worker, &held.runs, &ended.runs)).collect(),
-        more: match reply.cursor.as_str() {
-            "" => String::new(),
-            cursor => link(&visit.query.with("cursor", cursor).to_url("workers"), "Next page"),
-        },
+        cards: reply.workers.into_iter().map(|worker| build_card(visit, worker, &held, &ended)).collect(),
+        more: cursor_link(&visit.query, "workers", &reply.cursor, "Next page"),
     };
     PageContent::new("Workers", &page)
 }
