@@ -1,6 +1,6 @@
 //! The cluster page: problems, nodes and settings.
 
-use super::format::{escape, format_count, format_number, name_first};
+use super::format::{Html, escape, format_count, format_number, name_first};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
@@ -25,17 +25,16 @@ struct Page {
 
 struct Table {
     name: &'static str,
-    /// HTML.
-    note: String,
+    note: Html,
     columns: Vec<&'static str>,
-    /// HTML of the cells.
-    rows: Vec<Vec<String>>,
+    rows: Vec<Vec<Html>>,
     empty: &'static str,
     /// Whether the button that clears the spool is shown below the table.
     may_clear: bool,
 }
 
 impl Table {
+    /// Returns a table. Each cell of `rows` is HTML that the caller has escaped.
     fn new<const N: usize>(
         name: &'static str,
         columns: [&'static str; N],
@@ -44,16 +43,16 @@ impl Table {
     ) -> Self {
         Self {
             name,
-            note: String::new(),
+            note: Html::default(),
             columns: columns.into(),
-            rows: rows.into_iter().map(Into::into).collect(),
+            rows: rows.into_iter().map(|cells| cells.map(Html).into()).collect(),
             empty,
             may_clear: false,
         }
     }
 
     fn with_note(self, note: String) -> Self {
-        Self { note, ..self }
+        Self { note: Html(note), ..self }
     }
 }
 
@@ -151,7 +150,7 @@ async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
     let clock = &visit.clock;
     let rows = reply.ops.iter().map(|op| {
         let name = op.task_name.clone().unwrap_or_else(|| format!("task {}", op.task));
-        [escape(&op.kind), escape(&name), clock.exact_html(op.accepted_at_unix_ms), escape(&op.principal)]
+        [escape(&op.kind), escape(&name), clock.exact_html(op.accepted_at_unix_ms).0, escape(&op.principal)]
     });
     let columns = ["Operation", "Task", "Accepted", "By"];
     let may_clear = visit.is_allowed(Call::ClearSpool);
@@ -171,7 +170,7 @@ async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
                 format_count(calendar.intervals.into(), "interval")
             ),
             escape(&calendar.zone),
-            clock.short_html(calendar.changed_at_unix_ms),
+            clock.short_html(calendar.changed_at_unix_ms).0,
             calendar.source.as_ref().map_or_else(String::new, |source| {
                 let read = format!("read {}", clock.short_html(source.read_at_unix_ms));
                 if source.failures == 0 {
@@ -207,7 +206,7 @@ async fn audit_table(visit: &PageRequest) -> Result<Table, Problem> {
     let rows = lines.iter().rev().map(|line| {
         let call = escape(&line.call);
         [
-            clock.exact_html(line.at_unix_ms),
+            clock.exact_html(line.at_unix_ms).0,
             escape(&line.name),
             escape(&line.address),
             if line.refused > 0 { format!("{call} {}", state_badge("REFUSED", "failed")) } else { call },

@@ -4,7 +4,7 @@
 
 use super::charts::{DAY_MS, MINUTE_MS};
 use super::fields::Fields;
-use super::format::format_count;
+use super::format::{Html, format_count};
 use super::input::{Input, InputKind};
 use super::items::{describe_schedule_of, task_name, task_ref_by_id};
 use super::session::CsrfToken;
@@ -53,7 +53,7 @@ struct Page<'a> {
 struct Preview {
     meaning: String,
     /// Each as a time and as a distance, in HTML.
-    starts: Vec<(String, String)>,
+    starts: Vec<(Html, Html)>,
     notes: Vec<String>,
 }
 

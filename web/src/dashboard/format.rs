@@ -1,5 +1,7 @@
 //! Times, lengths of time and numbers, as people read them.
 
+use askama::Template;
+use askama::filters::HtmlSafe;
 use jiff::tz::TimeZone;
 use jiff::{Timestamp, Zoned};
 use sched_core::time::rewrite_instants;
@@ -8,6 +10,19 @@ const SECOND_MS: u64 = 1000;
 const MINUTE_MS: u64 = 60 * SECOND_MS;
 const HOUR_MS: u64 = 60 * MINUTE_MS;
 const DAY_MS: u64 = 24 * HOUR_MS;
+
+/// Markup in which all untrusted text is escaped. Templates insert it as it is, and escape every `String`.
+#[derive(Template, Clone, Default, Debug)]
+#[template(source = "{{ self.0 }}", ext = "txt")]
+pub(super) struct Html(pub(super) String);
+
+impl HtmlSafe for Html {}
+
+impl Html {
+    pub(super) fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+}
 
 /// The viewer's clock.
 #[derive(Clone, Debug)]
@@ -49,31 +64,31 @@ impl ViewerClock {
     }
 
     /// Returns a time as HTML, in few characters.
-    pub(super) fn short_html(&self, unix_ms: i64) -> String {
+    pub(super) fn short_html(&self, unix_ms: i64) -> Html {
         self.time_element(unix_ms, &self.format_short(unix_ms))
     }
 
     /// Writes a range of time, or a single instant.
-    pub(super) fn range_html(&self, first: i64, last: i64) -> String {
+    pub(super) fn range_html(&self, first: i64, last: i64) -> Html {
         if first == last {
             return self.short_html(last);
         }
-        format!("{} to {}", self.short_html(first), self.short_html(last))
+        Html(format!("{} to {}", self.short_html(first), self.short_html(last)))
     }
 
     /// Returns a time as HTML, with its date and seconds.
-    pub(super) fn exact_html(&self, unix_ms: i64) -> String {
+    pub(super) fn exact_html(&self, unix_ms: i64) -> Html {
         self.time_element(unix_ms, &self.format_with(unix_ms, "%Y-%m-%d %H:%M:%S"))
     }
 
     /// Returns a future start as HTML, with its weekday, and with its seconds unless they are 0.
-    pub(super) fn start_html(&self, unix_ms: i64) -> String {
+    pub(super) fn start_html(&self, unix_ms: i64) -> Html {
         let seconds = if unix_ms.unsigned_abs() % MINUTE_MS < SECOND_MS { "" } else { ":%S" };
         self.time_element(unix_ms, &self.format_with(unix_ms, &format!("%a %-d %b %Y, %H:%M{seconds}")))
     }
 
     /// Returns as HTML how far a time is from now.
-    pub(super) fn relative_html(&self, unix_ms: i64) -> String {
+    pub(super) fn relative_html(&self, unix_ms: i64) -> Html {
         let ms = unix_ms.abs_diff(self.now).max(SECOND_MS);
         let away = format_duration(ms - ms % if ms < MINUTE_MS { SECOND_MS } else { MINUTE_MS });
         let text = if unix_ms >= self.now { format!("in {away}") } else { format!("{away} ago") };
@@ -86,10 +101,10 @@ impl ViewerClock {
     }
 
     /// Marks a text as a time, with its date and offset.
-    fn time_element(&self, unix_ms: i64, text: &str) -> String {
+    fn time_element(&self, unix_ms: i64, text: &str) -> Html {
         let machine = self.format_with(unix_ms, "%Y-%m-%dT%H:%M:%S%:z");
         let person = self.format_with(unix_ms, "%a %-d %b %Y, %H:%M:%S %:z");
-        format!("<time datetime=\"{machine}\" title=\"{person}\">{text}</time>")
+        Html(format!("<time datetime=\"{machine}\" title=\"{person}\">{text}</time>"))
     }
 }
 
@@ -155,7 +170,7 @@ pub(super) fn link(to: &str, text: &str) -> String {
 }
 
 /// Returns a text as HTML in which web addresses are links.
-pub(super) fn link_addresses(text: &str) -> String {
+pub(super) fn link_addresses(text: &str) -> Html {
     let word_to_html = |word: &str| {
         if !word.starts_with("https://") && !word.starts_with("http://") {
             return escape(word);
@@ -163,7 +178,7 @@ pub(super) fn link_addresses(text: &str) -> String {
         let address = word.trim_end().trim_end_matches(['.', ',', ';', ')']);
         link(address, address) + &word[address.len()..]
     };
-    text.split_inclusive(char::is_whitespace).map(word_to_html).collect()
+    Html(text.split_inclusive(char::is_whitespace).map(word_to_html).collect())
 }
 
 #[cfg(test)]
@@ -211,7 +226,7 @@ mod tests {
         assert_eq!(clock("2028-01-01T12:00:00Z").format_short(at), "2027-03-01 03:30");
         let ahead = clock("2027-03-01T02:18:00Z").relative_html(at);
         let title = "Mon 1 Mar 2027, 03:30:00 +01:00";
-        assert_eq!(ahead, format!("<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>"));
+        assert_eq!(ahead.0, format!("<time datetime=\"2027-03-01T03:30:00+01:00\" title=\"{title}\">in 12 min</time>"));
         assert_eq!(clock("2027-03-01T02:18:00Z").format_short(i64::MAX), "?");
         let text = "due at 2027-03-01T02:30:00.000Z, not 2027-07-01T02:30:05Z; 20270301T023000Z, 日Z";
         assert_eq!(
@@ -223,7 +238,7 @@ mod tests {
     #[test]
     fn only_web_addresses_become_links() {
         assert_eq!(
-            link_addresses("<b> javascript:x https://a/\". Ok"),
+            link_addresses("<b> javascript:x https://a/\". Ok").0,
             "&lt;b&gt; javascript:x <a href=\"https://a/&quot;\">https://a/&quot;</a>. Ok"
         );
     }

@@ -1,6 +1,7 @@
 //! A field of a form, with its label, help and error.
 
 use askama::Template;
+use askama::filters::HtmlSafe;
 use sched_proto::v1::Failure;
 
 #[derive(Default, Debug)]
@@ -27,6 +28,8 @@ pub(super) struct Input {
     pub(super) error: String,
     pub(super) choices: Vec<String>,
 }
+
+impl HtmlSafe for Input {}
 
 impl Input {
     /// Shows a refusal, with the label in place of the field's name in documents.

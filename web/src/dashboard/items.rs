@@ -2,7 +2,7 @@
 
 use super::charts::draw_history_strip;
 use super::fields::Fields;
-use super::format::{escape, format_duration};
+use super::format::{Html, escape, format_duration};
 use super::schedule_words::format_interval;
 use super::visit::PageRequest;
 use sched_core::TaskId;
@@ -12,7 +12,8 @@ use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_core::text::strip_escape_sequences;
 use sched_proto::show::{State, decode_task_spec, format_run_id};
-use sched_proto::v1::{self, RunState, TaskState, next_run::Next};
+use sched_proto::v1::next_run::Next;
+use sched_proto::v1::{self, RunState, TaskState};
 
 /// Class of states that need attention.
 const ATTENTION_CLASS: &str = "failed";
@@ -128,8 +129,8 @@ pub(super) struct TaskRow {
     pub(super) namespace: String,
     pub(super) strip: String,
     pub(super) schedule: String,
-    pub(super) next: String,
-    pub(super) last: String,
+    pub(super) next: Html,
+    pub(super) last: Html,
     /// Each with the address of the tasks that have it.
     pub(super) labels: Vec<(String, String)>,
     pub(super) usual: String,
@@ -170,7 +171,7 @@ pub(super) struct RunRow {
     pub(super) name: String,
     pub(super) state: String,
     pub(super) kind: &'static str,
-    pub(super) at: String,
+    pub(super) at: Html,
     pub(super) late: String,
     pub(super) ran: String,
     pub(super) worker: String,

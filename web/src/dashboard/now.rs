@@ -1,7 +1,7 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
 use super::charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart, p99_bucket};
-use super::format::{escape, format_count, format_duration, format_number};
+use super::format::{Html, escape, format_count, format_duration, format_number};
 use super::items::{non_default_namespace, run_link, task_name};
 use super::missed::{MissedStarts, find_missed_starts};
 use super::timeline::fetch_minutes;
@@ -34,14 +34,14 @@ const PEAK_TO_AVERAGE_RATIO: u64 = 10;
 #[derive(Template)]
 #[template(path = "now.html")]
 struct Page {
-    at: String,
+    at: Html,
     needs_attention: bool,
     verdict: String,
     health: String,
     findings: Vec<String>,
     sections: Vec<Section>,
     /// Links to running runs and paused tasks, as HTML.
-    activity: String,
+    activity: Html,
     lacks_channel: bool,
     charts: Option<DayCharts>,
 }
@@ -49,7 +49,7 @@ struct Page {
 /// The starts of the last and the next 24 hours.
 struct DayCharts {
     past: String,
-    ahead_note: String,
+    ahead_note: Html,
     ahead: String,
 }
 
@@ -76,13 +76,12 @@ struct Row {
     namespace: String,
     /// Page of the task; may be empty.
     link: String,
-    /// HTML.
-    since: String,
+    since: Html,
     text: String,
     last_line: String,
     can_retry: bool,
     /// Links and buttons, as HTML.
-    actions: String,
+    actions: Html,
 }
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
@@ -118,7 +117,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         health: format_health(&status),
         findings: of_kind(ProblemKind::Cluster).map(|problem| describe(visit, problem)).collect(),
         sections: sections.filter(|section| section.count > 0).collect(),
-        activity: format_activity(&status),
+        activity: Html(format_activity(&status)),
         lacks_channel: visit.is_allowed(Call::SetChannel)
             && !channels.channels.iter().any(|channel| channel.is_default),
         charts,
@@ -151,11 +150,11 @@ impl Row {
             text: format!("{}, {}", format_count(starts.count, "start"), starts.reason),
             last_line: String::new(),
             can_retry: false,
-            actions: if has_button {
+            actions: Html(if has_button {
                 format!("<button name=\"do\" value=\"{action}\">{text}</button>")
             } else {
                 String::new()
-            },
+            }),
         }
     }
 
@@ -192,7 +191,7 @@ impl Row {
             text: describe(visit, problem),
             last_line: shortened_to(problem.output.lines().last().unwrap_or_default(), 200),
             can_retry: problem.can_retry && visit.is_allowed(Call::Retry),
-            actions: actions.join(" "),
+            actions: Html(actions.join(" ")),
         }
     }
 }
@@ -271,7 +270,7 @@ async fn draw_day_charts(visit: &PageRequest) -> Result<Option<DayCharts>, Probl
     let only = |past, ahead| v1::MinutesReply { past, ahead, ..v1::MinutesReply::default() };
     Ok(Some(DayCharts {
         past: draw_starts_chart(&only(past, Vec::new()), Range { from: minute - DAY_MS, to: minute }, clock),
-        ahead_note,
+        ahead_note: Html(ahead_note),
         ahead: draw_starts_chart(&only(Vec::new(), ahead), Range { from: minute, to: minute + DAY_MS }, clock),
     }))
 }

@@ -1,7 +1,7 @@
 //! The queues of applications.
 
 use super::fields::Fields;
-use super::format::{format_duration, format_number, link};
+use super::format::{Html, format_duration, format_number, link};
 use super::sorting::{ROWS_PER_PAGE, cursor_link};
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
@@ -14,7 +14,7 @@ use sched_proto::v1;
 struct Page {
     may_settle: bool,
     rows: Vec<Row>,
-    more: String,
+    more: Html,
 }
 
 struct Row {
@@ -23,7 +23,7 @@ struct Row {
     item: String,
     link: String,
     /// The counters, each with its column and its HTML.
-    counts: [(&'static str, String); 4],
+    counts: [(&'static str, Html); 4],
     oldest: String,
 }
 
@@ -46,16 +46,18 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 
 fn build_row(visit: &PageRequest, queue: v1::Queue) -> Row {
     let runs = runs_filter(&queue.namespace, &queue.name);
-    let count = |count: u64, state: &str| match count {
-        0 => count.to_string(),
-        _ => link(&runs.with("state", state).to_url("runs"), &format_number(count)),
+    let count = |count: u64, state: &str| {
+        Html(match count {
+            0 => count.to_string(),
+            _ => link(&runs.with("state", state).to_url("runs"), &format_number(count)),
+        })
     };
     let age = |due: i64| format_duration(visit.clock.now.abs_diff(due));
     Row {
         item: Fields::default().with(&queue.namespace, &queue.name).to_query(),
         link: runs.to_url("runs"),
         counts: [
-            ("scheduled", format_number(queue.scheduled)),
+            ("scheduled", Html(format_number(queue.scheduled))),
             ("waiting", count(queue.waiting, "pending")),
             ("running", count(queue.running, "running")),
             ("failed", count(queue.failed, "failed")),

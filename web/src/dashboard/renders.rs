@@ -126,6 +126,7 @@ impl PageCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::dashboard::format::Html;
     use futures::future::{join_all, ready};
     use std::sync::atomic::AtomicU32;
 
@@ -157,12 +158,12 @@ mod tests {
         let get = |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
         let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
         assert!(get(1, overloaded()).await.is_err());
-        let good = PageContent { html: "rows".to_owned(), ..PageContent::default() };
+        let good = PageContent { html: Html("rows".to_owned()), ..PageContent::default() };
         get(2, Ok(Arc::new(good))).await.unwrap();
         for (change, age) in [(3, "5 s"), (4, "10 s")] {
             tokio::time::advance(Duration::from_secs(5)).await;
             let page = get(change, overloaded()).await.unwrap();
-            assert_eq!((page.html.as_str(), page.retry_after_s), ("rows", Some(1)));
+            assert_eq!((page.html.0.as_str(), page.retry_after_s), ("rows", Some(1)));
             let expected = format!("Too many calls at the moment. This page is {age} old.");
             assert_eq!(page.warning, expected);
         }

@@ -2,7 +2,7 @@
 
 use super::cluster::state_badge;
 use super::fields::Fields;
-use super::format::{escape, format_count, format_duration, link};
+use super::format::{Html, escape, format_count, format_duration, link};
 use super::items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label, task_ref_by_id};
 use super::now::format_progress;
 use super::output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id};
@@ -31,14 +31,14 @@ struct Page {
     /// Action and label of each button.
     buttons: Vec<(&'static str, &'static str)>,
     may_run_again: bool,
-    neighbours: String,
+    neighbours: Html,
     attempt: u32,
     /// Text to find in the output.
     find: String,
     /// Address of the whole output.
     file: String,
     output_note: String,
-    output_links: String,
+    output_links: Html,
     has_output: bool,
     is_end: bool,
     /// Source of new output while the run is in progress.
@@ -49,12 +49,12 @@ struct Page {
     result: String,
     /// Its children, by worker.
     children: Vec<DetailRow>,
-    success: String,
+    success: Html,
     differences: Vec<DetailRow>,
 }
 
 /// A name with its value.
-type DetailRow = (String, String);
+type DetailRow = (String, Html);
 
 pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, Problem> {
     let id = parse_run_id(run)?;
@@ -98,15 +98,15 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         may_run_again: !run.params.is_empty() && visit.is_allowed(Call::Trigger),
         buttons: buttons(visit, &run),
         // The numbers next to a parent or a child are those of children.
-        neighbours: match run.parent {
+        neighbours: Html(match run.parent {
             Some(parent) => format!("parent: {}", run_link(visit, parent)),
             None if run.children.is_some() => String::new(),
             None => neighbour_links(visit, id, newest.first(), success.as_ref()),
-        },
+        }),
         attempt,
         find: query.get("find").to_owned(),
         output_note: describe_excerpt(&output, has_worker),
-        output_links: output_links(&run, attempt, &output),
+        output_links: Html(output_links(&run, attempt, &output)),
         has_output: !output.lines.is_empty() || is_followed,
         is_end: matches!(output.window, Window::End | Window::Before(_)),
         follow: match is_followed {
@@ -125,7 +125,7 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
         facts: build_detail_rows(visit, &run),
         children: fetch_child_rows(visit, &run).await?,
         result: String::from_utf8_lossy(&reply.result).into_owned(),
-        success: success.and_then(|success| success.id).map(|id| run_link(visit, id)).unwrap_or_default(),
+        success: Html(success.and_then(|success| success.id).map(|id| run_link(visit, id)).unwrap_or_default()),
         differences,
     };
     PageContent::new(&page.run.id, &page)
@@ -152,7 +152,7 @@ async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<Deta
         rows.extend(page.runs.iter().map(|child| {
             let (link, state) = (run_link(visit, child.id.unwrap_or_default()), child.state());
             let state = state_badge(&run_state_label(state), run_state_class(state));
-            (child.worker.clone(), format!("{link} {state} {}", escape(&child.reason)))
+            (child.worker.clone(), Html(format!("{link} {state} {}", escape(&child.reason))))
         }));
         if page.cursor.is_empty() {
             return Ok(rows);
@@ -299,7 +299,7 @@ fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt) -> String {
 
 fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     let clock = &visit.clock;
-    let time = |at: Option<i64>| at.map(|at| clock.exact_html(at)).unwrap_or_default();
+    let time = |at: Option<i64>| at.map(|at| clock.exact_html(at).0).unwrap_or_default();
     let origin = match run.origin() {
         v1::RunOrigin::Manual => "a request",
         v1::RunOrigin::CatchUp => "a catch-up",
@@ -308,7 +308,7 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
     };
     let needs: Vec<String> = run.needs.iter().map(|needed| run_link(visit, *needed)).collect();
     let texts = [
-        ("Due", clock.exact_html(run.scheduled_at_unix_ms)),
+        ("Due", clock.exact_html(run.scheduled_at_unix_ms).0),
         ("Started", time(run.started_at_unix_ms)),
         ("Ended", time(run.ended_at_unix_ms)),
         ("Waits until", time(run.delayed_until_unix_ms)),
@@ -338,7 +338,7 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         facts.push((format!("Attempt {number}"), value));
     }
     facts.extend(run.params.iter().map(|param| (param.key.clone(), escape(&param.value))));
-    facts
+    facts.into_iter().map(|(name, value)| (name, Html(value))).collect()
 }
 
 /// Returns the differences from the task's last finished run.
@@ -358,5 +358,5 @@ fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run)
     let shown = |text: &str| {
         if text.is_empty() { "none".to_owned() } else { escape(text) }
     };
-    different.map(|(name, then, now)| (name.to_owned(), format!("{} → {}", shown(&then), shown(&now)))).collect()
+    different.map(|(name, then, now)| (name.to_owned(), Html(format!("{} → {}", shown(&then), shown(&now))))).collect()
 }

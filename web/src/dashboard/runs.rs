@@ -2,7 +2,7 @@
 //! hide one that runs every night.
 
 use super::fields::Fields;
-use super::format::{ViewerClock, format_count, format_number, link, name_first};
+use super::format::{Html, ViewerClock, format_count, format_number, link, name_first};
 use super::items::{RunRow, last_line_beside_reason, run_duration_ms, task_name_of_run};
 use super::search::Search;
 use super::sorting::{ROWS_PER_PAGE, Sorting, cursor_link};
@@ -55,7 +55,7 @@ struct Page {
     /// A page has either rows or groups.
     rows: Vec<RunRow>,
     groups: Vec<RunsWithSameReason>,
-    more: String,
+    more: Html,
 }
 
 /// Runs with the same reason.
@@ -64,12 +64,12 @@ struct RunsWithSameReason {
     count: String,
     reason: String,
     tasks: String,
-    span: String,
+    span: Html,
     has_all: bool,
     all: &'static str,
     all_label: String,
     runs: Vec<RunRow>,
-    more: String,
+    more: Html,
 }
 
 /// Reads an instant: local time, RFC 3339, milliseconds since 1970, or how long ago.
@@ -268,13 +268,13 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSa
         all,
         all_label: label,
         runs: runs[..shown].iter().map(|run| RunRow::new(visit, run)).collect(),
-        more: match rest {
+        more: Html(match rest {
             0 => String::new(),
             rest => link(
                 &visit.query.with("reason", hash).to_url("runs"),
                 &format!("and {}", format_count(rest, "more run")),
             ),
-        },
+        }),
     }
 }
 

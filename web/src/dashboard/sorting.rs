@@ -1,14 +1,14 @@
 //! Sorting of lists by a column. Only one reply of the node is sorted, so the cost does not grow with the number of tasks.
 
 use super::fields::Fields;
-use super::format::link;
+use super::format::{Html, link};
 
 /// Rows of a page.
 pub(super) const ROWS_PER_PAGE: u32 = 50;
 
 /// Returns a link that continues a list at `cursor`, or nothing at the end of the list.
-pub(super) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) -> String {
-    if cursor.is_empty() { String::new() } else { link(&query.with("cursor", cursor).to_url(path), text) }
+pub(super) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) -> Html {
+    Html(if cursor.is_empty() { String::new() } else { link(&query.with("cursor", cursor).to_url(path), text) })
 }
 
 /// The order and the page that a link asks for: `sort=-last&skip=50`.
@@ -32,7 +32,7 @@ impl Sorting {
     }
 
     /// Returns the head of a column as HTML. `first` is the order after the first click; the next one reverses it.
-    pub(super) fn head(&self, first: &str, label: &str) -> String {
+    pub(super) fn head(&self, first: &str, label: &str) -> Html {
         let column = first.trim_start_matches('-');
         let (state, next) = match (self.column == column, self.is_descending) {
             (false, _) => ("none", first.to_owned()),
@@ -40,7 +40,7 @@ impl Sorting {
             (true, true) => ("descending", column.to_owned()),
         };
         let query = self.query.with("sort", &next).with("skip", "").with("cursor", "");
-        format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label))
+        Html(format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label)))
     }
 
     /// Returns the URL of the first, unsorted page of the list, with another value for one filter.
@@ -59,7 +59,7 @@ impl Sorting {
     }
 
     /// Returns the items of this page, and links to the pages around it as HTML. `cursor` leads to the node's next reply.
-    pub(super) fn page<'a, T>(&self, items: &'a [T], cursor: &str) -> (&'a [T], String) {
+    pub(super) fn page<'a, T>(&self, items: &'a [T], cursor: &str) -> (&'a [T], Html) {
         let rows = ROWS_PER_PAGE as usize;
         let first = self.query.get("skip").parse().unwrap_or(0).min(items.len());
         let end = items.len().min(first + rows);
@@ -73,9 +73,9 @@ impl Sorting {
         } else {
             // The node may have looked at many and found few.
             let name = if items.len() < rows { "Continue the search" } else { "Next page" };
-            links += &cursor_link(&self.query.with("skip", ""), self.path, cursor, name);
+            links += &cursor_link(&self.query.with("skip", ""), self.path, cursor, name).0;
         }
-        (&items[first..end], links)
+        (&items[first..end], Html(links))
     }
 }
 

@@ -1,7 +1,7 @@
 //! One task: whether it is well, its last and next run, and what it does. Then its durations, history and definition.
 
 use super::charts::{DAY_MS, Occurrence, draw_durations};
-use super::format::{ViewerClock, escape, format_duration, link_addresses};
+use super::format::{Html, ViewerClock, escape, format_duration, link_addresses};
 use super::items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id};
 use super::run::fetch_newest_runs;
 use super::task_form::shell_script;
@@ -56,27 +56,25 @@ struct Page {
     has_movable_start: bool,
     condition: Condition,
     /// Since when it is in this condition, as HTML.
-    since: String,
+    since: Html,
     pause_note: String,
     under_way: Vec<RunRow>,
     /// The newest run that has ended.
     last: Option<RunRow>,
-    /// HTML.
-    description: String,
+    description: Html,
     action: String,
     /// Its main policies, by their labels in the form.
     policies: Vec<(&'static str, String)>,
     zone: String,
     lines: Vec<String>,
     durations: String,
-    /// HTML.
-    next: Vec<String>,
+    next: Vec<Html>,
     clock_changes: Vec<String>,
     history: Vec<HistoryLine>,
-    created: String,
+    created: Html,
     definition: String,
     /// Each with its time as HTML.
-    revisions: Vec<(String, v1::Revision)>,
+    revisions: Vec<(Html, v1::Revision)>,
 }
 
 /// A run or a line of the ledger.
@@ -84,7 +82,7 @@ struct HistoryLine {
     /// When it was due; the last one of several.
     due: i64,
     /// The run as HTML, or what happened instead.
-    run: String,
+    run: Html,
     row: RunRow,
 }
 
@@ -135,7 +133,7 @@ pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
         next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
         clock_changes: describe_daylight_saving_effects(visit, &task),
         history,
-        created: format_creation_info(clock, &task),
+        created: Html(format_creation_info(clock, &task)),
         definition: to_yaml(&document)?,
         revisions: revisions
             .revisions
@@ -251,7 +249,7 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
 fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
     let of_run = |run: &v1::Run| {
         let row = RunRow::new(visit, run);
-        HistoryLine { due: run.scheduled_at_unix_ms, run: run_link(visit, &row.id, &row.id), row }
+        HistoryLine { due: run.scheduled_at_unix_ms, run: Html(run_link(visit, &row.id, &row.id)), row }
     };
     let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
     let oldest =
@@ -273,7 +271,7 @@ fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> 
     let has_action = kind == "missed" && visit.is_allowed(Call::Backfill);
     Some(HistoryLine {
         due: last,
-        run: if line.count > 1 { format!("{} starts", line.count) } else { String::new() },
+        run: Html(if line.count > 1 { format!("{} starts", line.count) } else { String::new() }),
         row: RunRow {
             id: format!("line-{last}"),
             state: state.to_owned(),

@@ -1,7 +1,7 @@
 //! The list of tasks.
 
 use super::fields::Fields;
-use super::format::{format_count, format_number, link};
+use super::format::{Html, format_count, format_number, link};
 use super::items::{Condition, TaskRow, last_end, next_start, task_name};
 use super::search::Search;
 use super::sorting::{ROWS_PER_PAGE, Sorting};
@@ -43,7 +43,7 @@ struct Page {
     rows: Vec<TaskRow>,
     has_exact_count: bool,
     all_count: String,
-    more: String,
+    more: Html,
 }
 
 /// Returns the call behind the filters of a link.
@@ -102,7 +102,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(visit, task)).collect();
     if by_beginning && reply.cursor.is_empty() && !fields.has("within") {
         let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
-        more += &link(&within, "Names that contain this text");
+        more.0 += &link(&within, "Names that contain this text");
     }
     let (read, is_whole) = (reply.tasks.len() as u64, reply.cursor.is_empty() && !fields.has("cursor"));
     let all = is_whole.then_some(read).or(total_task_count(&fields, &status));

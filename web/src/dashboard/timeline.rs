@@ -1,7 +1,7 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
 use super::charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket};
-use super::format::{ViewerClock, format_count, format_duration, link};
+use super::format::{Html, ViewerClock, format_count, format_duration, link};
 use super::queues::runs_filter;
 use super::runs::parse_instant;
 use super::search::Search;
@@ -28,14 +28,14 @@ struct Page {
     from: String,
     to: String,
     query: String,
-    ranges: String,
+    ranges: Html,
     minutes: String,
     axis: String,
     rows: Vec<Row>,
     more: String,
     has_lateness: bool,
     lateness: Vec<DayLateness>,
-    lateness_link: String,
+    lateness_link: Html,
 }
 
 struct Row {
@@ -96,17 +96,17 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         from: clock.format_for_input(range.from),
         to: clock.format_for_input(range.to),
         query: fields.get("q").to_owned(),
-        ranges: range_links(visit, range),
+        ranges: Html(range_links(visit, range)),
         minutes,
         axis: draw_time_axis(range, clock),
         rows: reply.tasks.iter().map(|task| task_row(task, range, clock.now)).collect(),
         more: format_count(reply.tasks.len() as u64, "task") + hint,
         has_lateness: wants_lateness,
         lateness,
-        lateness_link: match may_count && !wants_lateness {
+        lateness_link: Html(match may_count && !wants_lateness {
             true => link(&fields.with("late", "1").to_url("timeline"), "Lateness of the last 7 days"),
             false => String::new(),
-        },
+        }),
     };
     PageContent::new("Timeline", &page)
 }

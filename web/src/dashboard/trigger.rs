@@ -11,6 +11,7 @@ use super::task_form::normalize_line_ends;
 use super::visit::{PageContent, PageRequest};
 use crate::problem::Problem;
 use askama::Template;
+use askama::filters::HtmlSafe;
 use axum::response::Response;
 use sched_core::call::Call;
 use sched_proto::show::format_run_id;
@@ -30,6 +31,8 @@ pub(super) struct RunForm {
     /// An error that no field shows.
     problem: String,
 }
+
+impl HtmlSafe for RunForm {}
 
 impl RunForm {
     /// Returns the dialog of a task that has parameters.

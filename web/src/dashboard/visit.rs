@@ -2,7 +2,7 @@
 
 use super::assets::{self, HTML_CONTENT_TYPE, respond};
 use super::fields::Fields;
-use super::format::{ViewerClock, escape, format_duration};
+use super::format::{Html, ViewerClock, escape, format_duration};
 use super::session::{self, CsrfToken, with_cookie};
 use super::{DashboardState, redirect};
 use crate::backend::{Backend, InProcessTransport};
@@ -57,7 +57,7 @@ pub(super) struct PageRequest {
 pub(super) struct PageContent {
     pub(super) status: StatusCode,
     pub(super) title: String,
-    pub(super) html: String,
+    pub(super) html: Html,
     /// Warning about the whole page.
     pub(super) warning: String,
     /// When to ask again, if the page could not be rendered now.
@@ -70,7 +70,7 @@ impl PageContent {
     /// # Errors
     /// The template fails, which never happens.
     pub(super) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
-        Ok(Self { title: title.to_owned(), html: render_template(template)?, ..Self::default() })
+        Ok(Self { title: title.to_owned(), html: Html(render_template(template)?), ..Self::default() })
     }
 }
 

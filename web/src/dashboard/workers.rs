@@ -1,7 +1,7 @@
 //! The workers, each with the runs that it has and those that it had last.
 
 use super::fields::Fields;
-use super::format::{format_count, format_duration, link};
+use super::format::{Html, format_count, format_duration, link};
 use super::items::RunRow;
 use super::run::fetch_newest_runs;
 use super::sorting::{ROWS_PER_PAGE, cursor_link};
@@ -24,7 +24,7 @@ const ENDED_RUNS_READ_MAX: u32 = 200;
 struct Page {
     may_drain: bool,
     cards: Vec<WorkerCard>,
-    more: String,
+    more: Html,
 }
 
 struct WorkerCard {
@@ -33,11 +33,10 @@ struct WorkerCard {
     kind: &'static str,
     /// Time since its last heartbeat.
     contact: String,
-    /// HTML.
-    drained_since: String,
+    drained_since: Html,
     runs: Vec<RunRow>,
     /// Link to the runs that are not named, as HTML.
-    other_runs: String,
+    other_runs: Html,
     /// The newest ended run of each of its tasks.
     ended: Vec<RunRow>,
     history: String,
@@ -81,10 +80,10 @@ fn build_card(visit: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: 
             .as_ref()
             .map(|drain| visit.clock.short_html(drain.since_unix_ms))
             .unwrap_or_default(),
-        other_runs: match u64::from(worker.running).saturating_sub(runs.len() as u64) {
+        other_runs: Html(match u64::from(worker.running).saturating_sub(runs.len() as u64) {
             0 => String::new(),
             others => link(&query.with("state", "running").to_url("runs"), &format_count(others, "other run")),
-        },
+        }),
         ended: ended.take(RUNS_SHOWN_MAX).map(|run| RunRow::new(visit, run)).collect(),
         history: query.to_url("runs"),
         runs,
