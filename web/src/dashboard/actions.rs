@@ -4,35 +4,30 @@
 //! filter finds. Each item is changed under a key of its own. So a form that arrives twice, or again after an unknown outcome,
 //! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
 
+use super::calls::{RETRY_TIMEOUT, fetch_task, retry_until};
 use super::fields::Fields;
 use super::format::{format_count, format_number};
 use super::items::{task_name, task_ref_by_id};
 use super::output::parse_run_id;
-use super::runs::{self, group_hash, parse_instant};
-use super::session::{CsrfToken, with_cookie};
-use super::task::fetch_task;
-use super::visit::{PageContent, PageRequest, ZONE_COOKIE, read_form};
-use super::{redirect, tasks};
+use super::renders::PageContent;
+use super::search::{build_runs_request, build_tasks_request, group_hash, parse_instant};
+use super::session::{CsrfToken, redirect, with_cookie};
+use super::visit::{PageRequest, ZONE_COOKIE, read_form};
 use crate::problem::Problem;
 use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
 use askama::Template;
 use axum::body::Body;
 use axum::response::Response;
 use futures::{StreamExt, stream};
-use sched_proto::convert::is_retryable;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::show::format_run_id;
 use sched_proto::v1::{self, Resolution, RunChange};
-use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of concurrent changes. Concurrent changes share log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
 /// Maximum number of items in one step: one page of a list.
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
-/// How long calls are tried again while the cluster elects a leader.
-pub(super) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-const RETRY_DELAY: Duration = Duration::from_millis(500);
 /// Above this number of items, the user confirms by typing the number.
 const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
 /// Items that are listed with the reason why they were left out.
@@ -403,22 +398,6 @@ fn split_namespace(item: &str) -> (String, String) {
     form_urlencoded::parse(item.as_bytes()).into_owned().next().unwrap_or_default()
 }
 
-/// Repeats a call while the cluster cannot answer it, up to a deadline.
-pub(super) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
-    until: Instant,
-    call: impl Fn() -> F,
-) -> Result<T, Problem> {
-    loop {
-        match call().await {
-            Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < until => {
-                let asked = Duration::from_millis(problem.failure.retry_after_ms);
-                tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
-            }
-            outcome => return outcome,
-        }
-    }
-}
-
 /// Finds the tasks of a page's filter, as it was when the page was rendered.
 async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
@@ -426,7 +405,7 @@ async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<
     let request = v1::ListTasksRequest {
         limit: PAGE_ITEMS_MAX,
         cursor: form.get("cursor").to_owned(),
-        ..tasks::build_list_request(&filter)
+        ..build_tasks_request(&filter)
     };
     let reply = visit.send(request).await?;
     let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
@@ -437,7 +416,7 @@ async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<
 async fn find_matching_runs(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = parse_instant("until", filter.get("until"), &visit.clock)?.unwrap_or(i64::MAX);
-    let mut request = runs::build_list_request(&filter, &visit.clock)?;
+    let mut request = build_runs_request(&filter, &visit.clock)?;
     if form.has("cursor") {
         form.get("cursor").clone_into(&mut request.cursor);
     }

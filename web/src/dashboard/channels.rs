@@ -1,8 +1,9 @@
 //! The page of channels: where alerts go.
 
 use super::fields::Fields;
+use super::renders::PageContent;
 use super::session::CsrfToken;
-use super::visit::{PageContent, PageRequest};
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use axum::response::Response;

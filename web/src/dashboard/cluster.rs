@@ -1,7 +1,8 @@
 //! The cluster page: problems, nodes and settings.
 
-use super::format::{Html, escape, format_count, format_number, name_first};
-use super::visit::{PageContent, PageRequest};
+use super::format::{Html, escape, format_count, format_number, name_first, state_badge};
+use super::renders::PageContent;
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -54,10 +55,6 @@ impl Table {
     fn with_note(self, note: String) -> Self {
         Self { note: Html(note), ..self }
     }
-}
-
-pub(super) fn state_badge(text: &str, kind: &str) -> String {
-    format!("<span class=\"state {kind}\">{}</span>", escape(text))
 }
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {

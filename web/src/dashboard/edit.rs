@@ -2,17 +2,16 @@
 //!
 //! The document travels with each request, so the node keeps no draft. Both tabs show the next starts before anything is saved.
 
+use super::calls::{fetch_minutes, fetch_task, fetch_workers};
 use super::charts::{DAY_MS, MINUTE_MS};
 use super::fields::Fields;
-use super::format::{Html, format_count};
+use super::format::{Html, format_count, normalize_line_ends};
 use super::input::{Input, InputKind};
 use super::items::{describe_schedule_of, task_name, task_ref_by_id};
+use super::renders::PageContent;
 use super::session::CsrfToken;
-use super::task::{fetch_task, to_document, to_yaml};
-use super::task_form::{self, normalize_line_ends};
-use super::timeline::fetch_minutes;
-use super::visit::{PageContent, PageRequest};
-use super::workers::fetch_workers;
+use super::task_form::{self, to_document, to_yaml};
+use super::visit::PageRequest;
 use super::{param_rows, schedule_words};
 use crate::backend::run_blocking_with_result;
 use crate::occurrences::explain_schedule;

@@ -1,8 +1,8 @@
 //! The find box: leads to a run, a task, the runs of a queue, or the tasks that match.
 
+use super::calls::fetch_task;
 use super::fields::Fields;
-use super::redirect;
-use super::task::fetch_task;
+use super::session::redirect;
 use super::visit::PageRequest;
 use axum::response::Response;
 use sched_core::ids::RunId;

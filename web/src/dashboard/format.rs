@@ -181,6 +181,15 @@ pub(super) fn link_addresses(text: &str) -> Html {
     Html(text.split_inclusive(char::is_whitespace).map(word_to_html).collect())
 }
 
+pub(super) fn state_badge(text: &str, kind: &str) -> String {
+    format!("<span class=\"state {kind}\">{}</span>", escape(text))
+}
+
+/// Browsers end lines with CR LF.
+pub(super) fn normalize_line_ends(text: &str) -> String {
+    text.replace("\r\n", "\n").replace('\r', "\n")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,8 +1,7 @@
 //! Live updates: one stream for each browser that signals only that something has changed. The page then loads itself again.
 
-use super::DashboardState;
 use super::renders::PageCache;
-use super::visit::{PageRequest, confirm_quorum};
+use super::visit::{DashboardState, PageRequest, confirm_quorum};
 use crate::backend::Backend;
 use crate::problem::Problem;
 use axum::extract::State;

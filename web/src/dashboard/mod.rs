@@ -12,6 +12,7 @@
 
 mod actions;
 mod assets;
+mod calls;
 mod channels;
 mod charts;
 mod cluster;
@@ -29,6 +30,7 @@ mod param_rows;
 mod queues;
 mod renders;
 mod run;
+mod run_form;
 mod runs;
 mod schedule_words;
 mod search;
@@ -53,25 +55,16 @@ use axum::Router;
 use axum::body::Body;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{Method, StatusCode};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use renders::PageCache;
+use renders::{PageCache, PageContent};
 use sched_proto::v1::FailureKind;
-use session::CsrfToken;
+use session::{CsrfToken, redirect};
 use std::sync::Arc;
 use tokio::sync::watch;
-use visit::{PageContent, PageRequest, read_form};
-
-/// State shared by all pages.
-#[derive(Clone)]
-struct DashboardState {
-    node: Arc<dyn Backend>,
-    renders: Arc<PageCache>,
-    /// Counts changes, at most one a second.
-    changes: watch::Receiver<u64>,
-}
+use visit::{DashboardState, PageRequest, read_form};
 
 /// Returns the routes of the dashboard.
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
@@ -82,9 +75,9 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/", get(redirect_to_dashboard))
         .route("/ui", get(|| async { redirect("ui/now") }))
         .route("/ui/", get(|| async { redirect("now") }))
-        .route("/login", get(session::show_login_form).post(session::log_in))
+        .route("/login", get(sign_on::show_login_form).post(sign_on::log_in))
         .route("/sign-on/{provider}", get(sign_on::handle))
-        .route("/logout", post(session::log_out))
+        .route("/logout", post(sign_on::log_out))
         .route("/ui/style.css", get(assets::get))
         .route("/ui/app.js", get(assets::get))
         .route("/ui/icon.svg", get(assets::get))
@@ -100,14 +93,6 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .route("/ui/{*page}", get(show_page))
         .route_layer(map_response(assets::add_security_headers))
         .with_state(ui)
-}
-
-/// Redirects the browser to another page. The target is relative, so that it works behind any path prefix.
-fn redirect(to: &str) -> Response {
-    match HeaderValue::try_from(to) {
-        Ok(to) => (StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response(),
-        Err(_) => StatusCode::BAD_REQUEST.into_response(),
-    }
 }
 
 /// Redirects to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is

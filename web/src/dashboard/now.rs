@@ -1,11 +1,12 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
+use super::calls::fetch_minutes;
 use super::charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart, p99_bucket};
 use super::format::{Html, escape, format_count, format_duration, format_number};
 use super::items::{non_default_namespace, run_link, task_name};
 use super::missed::{MissedStarts, find_missed_starts};
-use super::timeline::fetch_minutes;
-use super::visit::{PageContent, PageRequest};
+use super::renders::PageContent;
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -224,22 +225,6 @@ fn format_health(status: &v1::StatusReply) -> String {
 fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
     let most = lateness[p99_bucket(lateness.iter().map(|bucket| bucket.runs))?].late_ms_max;
     Some(most.map_or_else(|| "late starts".to_owned(), |ms| format!("starts within {}", format_duration(ms))))
-}
-
-/// Returns the progress of a run, as HTML.
-pub(super) fn format_progress(run: &v1::Run) -> String {
-    let Some(progress) = &run.progress else {
-        return String::new();
-    };
-    let message = escape(&progress.message);
-    match progress.percent {
-        Some(percent) => {
-            format!(
-                "<progress max=\"100\" value=\"{percent}\" aria-label=\"Progress\"></progress> {percent} % {message}"
-            )
-        }
-        None => message,
-    }
 }
 
 /// Draws the last and the next day, each with a note. Callers with some namespaces get no charts, because they count all tasks.

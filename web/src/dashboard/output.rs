@@ -1,10 +1,9 @@
 //! The output of runs: windows of it and search results in pages, new lines while a run is in progress, and the whole file as text.
 
-use super::DashboardState;
 use super::fields::Fields;
 use super::format::{ViewerClock, format_count};
 use super::text::{AnsiRenderer, Line, split_lines};
-use super::visit::PageRequest;
+use super::visit::{DashboardState, PageRequest};
 use crate::problem::Problem;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};

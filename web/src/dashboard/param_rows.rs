@@ -2,7 +2,6 @@
 
 use super::fields::Fields;
 use super::input::Input;
-use super::task_form::set;
 use sched_core::Rejection;
 use sched_core::limits::TRIGGER_PARAMS_MAX;
 use sched_document::{Document, name};
@@ -66,8 +65,10 @@ pub(super) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
     }
     // The document refuses too many.
     new.extend(old_rows);
-    if new != old {
-        set(document, name::PARAMS, Vec::from_iter((!new.is_empty()).then(|| Value::from(new).to_string())));
+    if new != old
+        && let Some(params) = sched_document::field(name::PARAMS)
+    {
+        document.set(params, Vec::from_iter((!new.is_empty()).then(|| Value::from(new).to_string())));
     }
     Ok(())
 }

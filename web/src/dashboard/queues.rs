@@ -2,8 +2,10 @@
 
 use super::fields::Fields;
 use super::format::{Html, format_duration, format_number, link};
+use super::renders::PageContent;
+use super::search::runs_filter;
 use super::sorting::{ROWS_PER_PAGE, cursor_link};
-use super::visit::{PageContent, PageRequest};
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -25,11 +27,6 @@ struct Row {
     /// The counters, each with its column and its HTML.
     counts: [(&'static str, Html); 4],
     oldest: String,
-}
-
-/// Returns the filter for the runs of a queue.
-pub(super) fn runs_filter(namespace: &str, queue: &str) -> Fields {
-    Fields::default().with("queue", queue).with("q", &format!("namespace:{namespace}"))
 }
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {

@@ -3,9 +3,10 @@
 //! If a page cannot be rendered because of overload, rendering is not tried again for each viewer. All viewers get the last good page, with
 //! its age.
 
-use super::format::format_duration;
-use super::visit::PageContent;
+use super::format::{Html, format_duration};
 use crate::problem::Problem;
+use askama::Template;
+use axum::http::StatusCode;
 use parking_lot::Mutex;
 use sched_proto::v1::FailureKind;
 use std::collections::HashMap;
@@ -123,10 +124,37 @@ impl PageCache {
     }
 }
 
+/// A rendered page, before the parts that differ between viewers.
+#[derive(Clone, Default, Debug)]
+pub(super) struct PageContent {
+    pub(super) status: StatusCode,
+    pub(super) title: String,
+    pub(super) html: Html,
+    /// Warning about the whole page.
+    pub(super) warning: String,
+    /// When to ask again, if the page could not be rendered now.
+    pub(super) retry_after_s: Option<u64>,
+}
+
+impl PageContent {
+    /// Renders the content of a page.
+    ///
+    /// # Errors
+    /// The template fails, which never happens.
+    pub(super) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
+        Ok(Self { title: title.to_owned(), html: Html(render_template(template)?), ..Self::default() })
+    }
+}
+
+/// Renders a template.
+pub(super) fn render_template(template: &impl Template) -> Result<String, Problem> {
+    let error = |error: askama::Error| Problem::new(FailureKind::Internal, format!("a page was not rendered: {error}"));
+    template.render().map_err(error)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::dashboard::format::Html;
     use futures::future::{join_all, ready};
     use std::sync::atomic::AtomicU32;
 

@@ -1,13 +1,12 @@
 //! One run: why it failed, the end of its output, and how it differs from the last one that finished.
 
-use super::cluster::state_badge;
+use super::calls::{explain, fetch_newest_runs};
 use super::fields::Fields;
-use super::format::{Html, escape, format_count, format_duration, link};
-use super::items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label, task_ref_by_id};
-use super::now::format_progress;
+use super::format::{Html, escape, format_count, format_duration, link, state_badge};
+use super::items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label};
 use super::output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id};
-use super::task::explain;
-use super::visit::{PageContent, PageRequest};
+use super::renders::PageContent;
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -171,22 +170,6 @@ async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunRepl
         return Ok(newer);
     }
     Ok(reply)
-}
-
-/// Returns the newest runs of one task or of all tasks. An empty `states` matches every state.
-pub(super) async fn fetch_newest_runs(
-    visit: &PageRequest,
-    task: Option<u64>,
-    states: &[RunState],
-    limit: u32,
-) -> Result<Vec<v1::Run>, Problem> {
-    let request = v1::ListRunsRequest {
-        task: task.and_then(task_ref_by_id),
-        states: states.iter().copied().map(i32::from).collect(),
-        limit,
-        ..v1::ListRunsRequest::default()
-    };
-    Ok(visit.read_local(request).await?.runs)
 }
 
 /// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
@@ -359,4 +342,20 @@ fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run)
         if text.is_empty() { "none".to_owned() } else { escape(text) }
     };
     different.map(|(name, then, now)| (name.to_owned(), Html(format!("{} → {}", shown(&then), shown(&now))))).collect()
+}
+
+/// Returns the progress of a run, as HTML.
+fn format_progress(run: &v1::Run) -> String {
+    let Some(progress) = &run.progress else {
+        return String::new();
+    };
+    let message = escape(&progress.message);
+    match progress.percent {
+        Some(percent) => {
+            format!(
+                "<progress max=\"100\" value=\"{percent}\" aria-label=\"Progress\"></progress> {percent} % {message}"
+            )
+        }
+        None => message,
+    }
 }

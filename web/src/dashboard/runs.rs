@@ -3,17 +3,14 @@
 
 use super::fields::Fields;
 use super::format::{Html, ViewerClock, format_count, format_number, link, name_first};
-use super::items::{RunRow, last_line_beside_reason, run_duration_ms, task_name_of_run};
-use super::search::Search;
+use super::items::{RunRow, run_duration_ms, task_name_of_run};
+use super::renders::PageContent;
+use super::search::{build_runs_request, effective_since, group_hash, normalized_reason};
 use super::sorting::{ROWS_PER_PAGE, Sorting, cursor_link};
-use super::visit::{PageContent, PageRequest};
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
-use sched_core::hash;
-use sched_core::ids::TaskRef;
-use sched_core::schedule::parse_duration;
-use sched_proto::convert::to_wire;
 use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState};
 use std::collections::{BTreeSet, HashMap};
@@ -22,8 +19,6 @@ use std::collections::{BTreeSet, HashMap};
 const ROWS_MAX: usize = 10;
 /// Groups that are shown; the largest come first.
 const GROUPS_MAX: usize = 50;
-/// Failed and cancelled runs are shown this far back, unless the link says otherwise.
-const DEFAULT_SINCE: &str = "24h";
 
 /// Groups that are open at first.
 const OPEN_GROUPS_MAX: usize = 3;
@@ -72,99 +67,10 @@ struct RunsWithSameReason {
     more: Html,
 }
 
-/// Reads an instant: local time, RFC 3339, milliseconds since 1970, or how long ago.
-///
-/// # Errors
-/// It is none of these.
-pub(super) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Result<Option<i64>, Problem> {
-    if text.is_empty() {
-        return Ok(None);
-    }
-    if let Ok(ms) = text.parse::<i64>() {
-        return Ok(Some(ms));
-    }
-    if let Ok(ago) = parse_duration(text) {
-        return Ok(Some(clock.now.saturating_sub(i64::try_from(ago).unwrap_or(i64::MAX))));
-    }
-    match sched_document::parse_instant(text, Some(&clock.zone)) {
-        Ok(at) => Ok(Some(at.as_millis())),
-        Err(problem) => Err(Problem::malformed(field, format!("{field}: {problem}; or how long ago, such as 24h"))),
-    }
-}
-
-/// Returns the call behind the filters of a link.
-pub(super) fn build_list_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
-    let search = Search::parse(fields.get("q"));
-
-    let states: &[RunState] = match fields.get("state") {
-        "failed" => &[RunState::Failed],
-        "lost" => &[RunState::Lost],
-        "running" => &[RunState::Running, RunState::Assigned],
-        "pending" => &[RunState::Pending],
-        "finished" => &[RunState::Finished],
-        "terminated" => &[RunState::Terminated],
-        _ => &[],
-    };
-    let task = fields.get("task");
-    let namespace = search.namespace.as_deref().unwrap_or_default();
-    let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
-    Ok(v1::ListRunsRequest {
-        // Runs in progress matter however old they are.
-        since_unix_ms: parse_instant("since", effective_since(fields), clock)?,
-        until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
-        task,
-        states: states.iter().map(|state| i32::from(*state)).collect(),
-        limit: PAGE_ITEMS_MAX,
-        cursor: fields.get("cursor").to_owned(),
-        labels: search.labels,
-        worker: search.worker,
-        queue: Some(fields.get("queue").to_owned()).filter(|queue| !queue.is_empty()),
-        namespace: search.namespace,
-        ..Default::default()
-    })
-}
-
-fn effective_since(fields: &Fields) -> &str {
-    let is_of_all = !fields.has("task") && !fields.has("queue");
-    match fields.get("since") {
-        "" if is_of_all && ["failed", "terminated"].contains(&fields.get("state")) => DEFAULT_SINCE,
-        since => since,
-    }
-}
-
-/// Returns what happened to a run, without numbers and ids that only this run has.
-pub(super) fn normalized_reason(run: &v1::Run) -> String {
-    let line = match run.state() {
-        RunState::Failed => last_line_beside_reason(run),
-        _ => String::new(),
-    };
-    let parts = [run.reason.as_str(), &line].map(mask_variable_words);
-    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ")
-}
-
-/// Replaces the words that differ between runs: those with digits, except for short numbers such as exit codes.
-fn mask_variable_words(text: &str) -> String {
-    let is_short = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
-    let general = |word: &str| {
-        let bare = word.trim_matches(|c: char| !c.is_alphanumeric());
-        match bare.contains(|c: char| c.is_ascii_digit()) && !is_short(bare) {
-            true => word.replace(bare, "…"),
-            false => word.to_owned(),
-        }
-    };
-    text.split_whitespace().map(general).collect::<Vec<_>>().join(" ")
-}
-
-/// Returns the name of a group in links and forms.
-pub(super) fn group_hash(run: &v1::Run) -> String {
-    let text = format!("{} {}", run.state, normalized_reason(run));
-    format!("{:016x}", hash::stable_hash(text.as_bytes()))
-}
-
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (fields, clock) = (&visit.query, &visit.clock);
     let sorting = Sorting::new("runs", fields);
-    let mut request = build_list_request(fields, clock)?;
+    let mut request = build_runs_request(fields, clock)?;
     let is_grouped = request.states().any(|state| state != RunState::Finished);
     if !is_grouped && sorting.column.is_empty() {
         request.limit = ROWS_PER_PAGE;
@@ -275,65 +181,5 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSa
                 &format!("and {}", format_count(rest, "more run")),
             ),
         }),
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use jiff::tz::TimeZone;
-
-    #[test]
-    fn reasons_differing_only_in_numbers_and_ids_are_grouped() {
-        for (text, same) in [
-            ("exit code 1", "exit code 1"),
-            ("exit code 137", "exit code 137"),
-            ("could not connect to db-3:5432", "could not connect to …"),
-            ("(request 6f1c-22) timed out after 30001 ms", "(request …) timed out after … ms"),
-            ("", ""),
-        ] {
-            assert_eq!(mask_variable_words(text), same);
-        }
-        let run = |last_line: &str, state: RunState| v1::Run {
-            reason: "exit code 1".to_owned(),
-            last_line: last_line.to_owned(),
-            state: state.into(),
-            ..v1::Run::default()
-        };
-        let (one, two) = (run("no route to db-3", RunState::Failed), run("no route to db-4", RunState::Failed));
-        assert_eq!(normalized_reason(&one), "exit code 1: no route to …");
-        assert_eq!(group_hash(&one), group_hash(&two));
-        assert_ne!(group_hash(&one), group_hash(&run("no route to db-3", RunState::Terminated)));
-    }
-
-    #[test]
-    fn instant_parses_from_local_time_rfc3339_millis_or_age() {
-        let clock = ViewerClock {
-            zone: TimeZone::get("Europe/Zurich").unwrap(),
-            name: "Europe/Zurich".to_owned(),
-            now: 100_000_000,
-        };
-        let of = |text: &str| parse_instant("since", text, &clock).map_err(|problem| problem.status.as_u16());
-        assert_eq!(of(""), Ok(None));
-        assert_eq!(of("86400000"), Ok(Some(86_400_000)));
-        assert_eq!(of("1h"), Ok(Some(96_400_000)));
-        assert_eq!(of("1970-01-02 01:00"), Ok(Some(86_400_000)));
-        assert_eq!(of("1970-01-02T00:00:00Z"), Ok(Some(86_400_000)));
-        assert_eq!(of("yesterday"), Err(400));
-    }
-
-    #[test]
-    fn query_filters_map_to_list_runs_request() {
-        let clock = ViewerClock { zone: TimeZone::UTC, name: "UTC".to_owned(), now: 100_000_000 };
-        let of = |query: &str| build_list_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
-        assert!(of("").states.is_empty());
-        let plain = of("state=failed");
-        assert_eq!(plain.states, [i32::from(RunState::Failed)]);
-        assert_eq!(plain.since_unix_ms, Some(13_600_000));
-        assert_eq!(of("state=running").since_unix_ms, None);
-        assert_eq!(of("state=failed&task=42").since_unix_ms, None);
-        let found = of("state=all&q=team%3Dops+worker:w1&since=1000&until=2000");
-        assert!(found.states.is_empty() && found.labels.contains_key("team") && found.worker == "w1");
-        assert_eq!((found.since_unix_ms, found.until_unix_ms), (Some(1000), Some(2000)));
     }
 }

@@ -7,16 +7,9 @@
 //! A form carries a random key and its HMAC under the caller's token. So a page of another site cannot make one, and a form that is sent twice
 //! is carried out once. The key is new in each page, which also keeps the compressed page from revealing anything.
 
-use super::actions::{RETRY_TIMEOUT, retry_until};
-use super::assets::{self, respond};
 use super::fields::Fields;
-use super::visit::{confirm_quorum, read_form, render_template};
-use super::{DashboardState, redirect};
-use crate::backend::{Backend, InProcessTransport};
+use crate::backend::Backend;
 use crate::problem::Problem;
-use askama::Template;
-use axum::body::Body;
-use axum::extract::State;
 use axum::http::request::Parts;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
@@ -25,10 +18,8 @@ use data_encoding::HEXLOWER;
 use ring::hmac;
 use sched_core::hash;
 use sched_core::limits::SESSION_LIFETIME_MS;
-use sched_proto::rpc::UnaryRpc;
-use sched_proto::v1::{CallerKey, FailureKind, LoginRequest, LogoutRequest, RequestKey, request_key};
-use sched_trust::{Secret, Token};
-use tokio::time::Instant;
+use sched_proto::v1::{CallerKey, FailureKind, RequestKey, request_key};
+use sched_trust::Token;
 
 /// The cookie with the token. The prefix ties it to this host and to TLS.
 const SESSION_COOKIE: &str = "__Host-sched";
@@ -130,38 +121,9 @@ impl CsrfToken {
     }
 }
 
-fn to_request_key(key: String) -> Option<RequestKey> {
+pub(super) fn to_request_key(key: String) -> Option<RequestKey> {
     let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key });
     Some(RequestKey { key: Some(key) })
-}
-
-#[derive(Template)]
-#[template(path = "login.html")]
-pub(super) struct LoginPage<'a> {
-    /// Relative path to the root of the node.
-    pub(super) up: &'a str,
-    pub(super) problem: &'a str,
-    /// Page to show afterwards.
-    pub(super) to: &'a str,
-    pub(super) providers: Vec<String>,
-    /// The command that logs `schedcli` in, instead of the ways to log in.
-    pub(super) command: &'a str,
-}
-
-impl<'a> LoginPage<'a> {
-    pub(super) fn new(ui: &DashboardState, to: &'a str, problem: &'a str) -> Self {
-        Self { up: "", problem, to: safe_redirect_target(to), providers: ui.node.sign_on().providers(), command: "" }
-    }
-
-    fn sign_on_link(&self, provider: &str) -> String {
-        Fields::default().with("to", self.to).to_url(&format!("{}sign-on/{provider}", self.up))
-    }
-
-    pub(super) fn respond(&self, status: StatusCode) -> Response {
-        render_template(self)
-            .map(|page| respond(status, &HeaderMap::new(), assets::HTML_CONTENT_TYPE, page))
-            .into_response()
-    }
 }
 
 /// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
@@ -183,95 +145,20 @@ pub(super) fn login_link(page: &Uri, up: &str) -> String {
     to.to_url(&format!("{up}../login"))
 }
 
-/// Shows the login page.
-pub(super) async fn show_login_form(State(ui): State<DashboardState>, uri: Uri) -> Response {
-    confirm_quorum(&*ui.node).await;
-    let fields = Fields::from_query(&uri);
-    LoginPage::new(&ui, fields.get("to"), "").respond(StatusCode::OK)
-}
-
-/// Exchanges a one-time token for a session.
-pub(super) async fn log_in(
-    State(ui): State<DashboardState>,
-    mut parts: Parts,
-    body: Body,
-) -> Result<Response, Problem> {
-    let form = read_form(body).await?;
-    let to = form.get("to");
-    match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
-        Ok(token) => Ok(with_session(redirect(safe_redirect_target(to)), &base_path(&*ui.node, &parts), &token)),
-        Err(problem) => Ok(LoginPage::new(&ui, to, &problem.failure.message).respond(problem.status)),
-    }
-}
-
-async fn exchange_login_token_for_session(
-    ui: &DashboardState,
-    parts: &mut Parts,
-    given: &str,
-) -> Result<Token, Problem> {
-    let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
-    let one_time: Token = given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
-    if !set_bearer_token(parts, &one_time.to_text()) {
-        return Err(refused("this is not a token".to_owned()));
-    }
-    let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
-    let request = LoginRequest {
-        request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
-        secret_sha256: secret.hash().0.to_vec().into(),
-        lifetime_ms: Some(SESSION_LIFETIME_MS),
-    };
-    let id = call_with_retries(ui, parts, request).await?.token.map_or(0, |token| token.id);
-    Ok(Token::new(one_time.cluster, id, secret))
-}
-
-/// Ends a session on all nodes. This browser forgets it in any case.
-pub(super) async fn log_out(
-    State(ui): State<DashboardState>,
-    mut parts: Parts,
-    body: Body,
-) -> Result<Response, Problem> {
-    let root = base_path(&*ui.node, &parts);
-    // The token of `schedcli ui` is not a session, and stays.
-    let is_session = set_authorization_from_cookie(&mut parts, &root);
-    let form = read_form(body).await?;
-    CsrfToken::from_form(&parts.headers, &form)?;
-    let ended = if is_session { revoke_session(&ui, &parts).await } else { Ok(()) };
-    let response = match ended {
-        Ok(()) => redirect("login"),
-        Err(problem) => {
-            let text = "You are logged out here, but the session could not be ended for others who may have its cookie";
-            LoginPage::new(&ui, "", &format!("{text}: {}", problem.failure.message)).respond(problem.status)
-        }
-    };
-    Ok(with_cookie(response, secret_cookie(session_cookie_name(&root), &root, "", 0)))
-}
-
-/// Repeats a call while the cluster cannot serve it. Each try has the same request key, so the call takes effect once.
-async fn call_with_retries<R: UnaryRpc + Clone>(
-    ui: &DashboardState,
-    parts: &Parts,
-    message: R,
-) -> Result<R::Reply, Problem> {
-    retry_until(Instant::now() + RETRY_TIMEOUT, || InProcessTransport::new(&ui.node, parts).unary(message.clone()))
-        .await
-}
-
-/// Revokes the token of a session.
-async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
-    let request = LogoutRequest { request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())) };
-    match call_with_retries(ui, parts, request).await {
-        // It was revoked already, perhaps by a try whose answer was lost.
-        Err(problem) if !problem.has_kind(FailureKind::Unauthenticated) => Err(problem),
-        _ => Ok(()),
-    }
-}
-
 /// Adds a cookie to a response.
 pub(super) fn with_cookie(mut response: Response, cookie: String) -> Response {
     if let Ok(cookie) = HeaderValue::try_from(cookie) {
         response.headers_mut().append(header::SET_COOKIE, cookie);
     }
     response
+}
+
+/// Redirects the browser to another page. The target is relative, so that it works behind any path prefix.
+pub(super) fn redirect(to: &str) -> Response {
+    match HeaderValue::try_from(to) {
+        Ok(to) => (StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response(),
+        Err(_) => StatusCode::BAD_REQUEST.into_response(),
+    }
 }
 
 #[cfg(test)]

@@ -1,22 +1,21 @@
 //! One task: whether it is well, its last and next run, and what it does. Then its durations, history and definition.
 
+use super::calls::{explain, fetch_newest_runs, fetch_task};
 use super::charts::{DAY_MS, Occurrence, draw_durations};
 use super::format::{Html, ViewerClock, escape, format_duration, link_addresses};
 use super::items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id};
-use super::run::fetch_newest_runs;
-use super::task_form::shell_script;
-use super::trigger::RunForm;
-use super::visit::{PageContent, PageRequest};
+use super::renders::PageContent;
+use super::run_form::RunForm;
+use super::task_form::{shell_script, to_document, to_yaml};
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::Timestamp;
 use sched_core::call::Call;
-use sched_core::ids::TaskRef;
 use sched_core::task::{catch_panic, compile_schedule};
-use sched_core::text::{mask_passwords, strip_escape_sequences};
-use sched_document::{Document, name, yaml};
+use sched_core::text::mask_passwords;
+use sched_document::name;
 use sched_proto::action::Action;
-use sched_proto::convert::to_wire;
 use sched_proto::show::{State, decode_task_spec, format_action, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, LedgerFact, RunState};
@@ -84,12 +83,6 @@ struct HistoryLine {
     /// The run as HTML, or what happened instead.
     run: Html,
     row: RunRow,
-}
-
-/// Returns the task with an id or a name, and its ledger.
-pub(super) async fn fetch_task(visit: &PageRequest, task: &str) -> Result<v1::GetTaskReply, Problem> {
-    let task = Some(to_wire::task_ref(&TaskRef::parse(task, visit.query.get("namespace"))));
-    visit.read_local(v1::GetTaskRequest { task }).await
 }
 
 pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
@@ -160,23 +153,6 @@ fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
     let at = clock.exact_html(task.created_at_unix_ms);
     let by = if task.by.is_empty() { String::new() } else { format!(" by {}", escape(&task.by)) };
     format!("created {at}{by}, generation {}", task.generation)
-}
-
-/// Returns the document that describes a task.
-pub(super) fn to_document(task: &v1::Task) -> Result<Document, Problem> {
-    let unknown = || Problem::new(v1::FailureKind::Unsupported, "This release does not know this form of task.");
-    Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
-}
-
-pub(super) fn to_yaml(document: &Document) -> Result<String, Problem> {
-    yaml::to_string(document).map_err(|error| Problem::new(v1::FailureKind::Unsupported, error.to_string()))
-}
-
-/// Explains a task or run, with times in the viewer's zone.
-pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec<String>, Problem> {
-    let request = v1::ExplainRequest { subject: Some(subject) };
-    let lines = visit.read_local(request).await?.lines;
-    Ok(lines.iter().map(|line| visit.clock.localize_instants(&strip_escape_sequences(line))).collect())
 }
 
 /// Returns the next occurrences.

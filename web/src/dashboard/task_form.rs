@@ -3,10 +3,13 @@
 //! Only a field whose text was changed is written. So the document keeps all that the form does not show, or shows in simpler words.
 
 use super::fields::Fields;
+use super::format::normalize_line_ends;
 use super::{param_rows, schedule_words};
+use crate::problem::Problem;
 use sched_core::Rejection;
-use sched_document::{ACTION_FIELDS, Document, field, fields, name};
-use sched_proto::show::shell_quote;
+use sched_document::{ACTION_FIELDS, Document, field, fields, name, yaml};
+use sched_proto::show::{decode_task_spec, shell_quote};
+use sched_proto::v1;
 
 const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 const POLICY_REQUIRE: &str = "policy.require";
@@ -85,11 +88,6 @@ pub(super) fn write(document: &mut Document, form: &Fields, zone: &str) -> Resul
     param_rows::write(document, form)
 }
 
-/// Browsers end lines with CR LF.
-pub(super) fn normalize_line_ends(text: &str) -> String {
-    text.replace("\r\n", "\n").replace('\r', "\n")
-}
-
 pub(super) fn set(document: &mut Document, place: &str, items: Vec<String>) {
     if let Some(field) = field(place) {
         document.set(field, items);
@@ -147,6 +145,16 @@ fn parse_command(line: &str) -> Vec<String> {
         return line.split_whitespace().map(str::to_owned).collect();
     }
     SHELL.into_iter().chain([line]).map(str::to_owned).collect()
+}
+
+/// Returns the document that describes a task.
+pub(super) fn to_document(task: &v1::Task) -> Result<Document, Problem> {
+    let unknown = || Problem::new(v1::FailureKind::Unsupported, "This release does not know this form of task.");
+    Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
+}
+
+pub(super) fn to_yaml(document: &Document) -> Result<String, Problem> {
+    yaml::to_string(document).map_err(|error| Problem::new(v1::FailureKind::Unsupported, error.to_string()))
 }
 
 #[cfg(test)]

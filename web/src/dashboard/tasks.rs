@@ -3,14 +3,15 @@
 use super::fields::Fields;
 use super::format::{Html, format_count, format_number, link};
 use super::items::{Condition, TaskRow, last_end, next_start, task_name};
-use super::search::Search;
+use super::renders::PageContent;
+use super::search::{Search, build_tasks_request};
 use super::sorting::{ROWS_PER_PAGE, Sorting};
-use super::visit::{PageContent, PageRequest};
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
 use sched_proto::limits::PAGE_ITEMS_MAX;
-use sched_proto::v1::{self, TaskOrder, TaskState};
+use sched_proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The query parameter that the tabs set.
@@ -46,41 +47,6 @@ struct Page {
     more: Html,
 }
 
-/// Returns the call behind the filters of a link.
-pub(super) fn build_list_request(fields: &Fields) -> v1::ListTasksRequest {
-    let search = Search::parse(fields.get("q"));
-    let (order, state) = match fields.get("show") {
-        "failing" => (TaskOrder::Failing, None),
-        "missed" => (TaskOrder::Missed, None),
-        "paused" => (TaskOrder::Paused, None),
-        "due" => (TaskOrder::Due, None),
-        "running" => (TaskOrder::Unspecified, Some(TaskState::Running)),
-        "failed" => (TaskOrder::Unspecified, Some(TaskState::Failed)),
-        "finished" => (TaskOrder::Unspecified, Some(TaskState::Finished)),
-        "terminated" => (TaskOrder::Unspecified, Some(TaskState::Terminated)),
-        _ => (TaskOrder::Name, None),
-    };
-    // Prefixes of names have an index.
-    let is_beginning = order == TaskOrder::Name && !fields.has("within");
-    let (name, text) = match is_beginning {
-        true => (search.text, String::new()),
-        false => (String::new(), search.text),
-    };
-    v1::ListTasksRequest {
-        namespace: search
-            .namespace
-            .or_else(|| Some(fields.get("namespace").to_owned()).filter(|name| !name.is_empty())),
-        labels: search.labels,
-        states: state.into_iter().map(Into::into).collect(),
-        order: order.into(),
-        name,
-        text,
-        cursor: fields.get("cursor").to_owned(),
-        limit: ROWS_PER_PAGE,
-        ..v1::ListTasksRequest::default()
-    }
-}
-
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let mut fields = visit.query.clone();
     let status = visit.read_local(v1::StatusRequest {}).await?;
@@ -88,7 +54,7 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     // Few tasks are read whole, so that they can be counted.
     let is_small = !status.counts_hidden && status.tasks <= at_most;
     let limit = if is_small || fields.has("sort") { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
-    let request = |fields: &Fields| v1::ListTasksRequest { limit, ..build_list_request(fields) };
+    let request = |fields: &Fields| v1::ListTasksRequest { limit, ..build_tasks_request(fields) };
     let mut reply = visit.read_local(request(&fields)).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
     let by_beginning = is_search && !fields.has("show") && !fields.has("within");
@@ -162,26 +128,5 @@ fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
         "failing" => Some(status.failing),
         "paused" => Some(status.paused),
         _ => None,
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn query_filters_map_to_list_tasks_request() {
-        let of = |query: &str| build_list_request(&Fields::parse(query.as_bytes()));
-        let plain = of("");
-        assert_eq!((plain.order(), plain.limit, plain.states.len()), (TaskOrder::Name, ROWS_PER_PAGE, 0));
-        let found = of("q=back+team%3Dops+namespace:shop&cursor=x");
-        assert_eq!((found.name.as_str(), found.text.as_str()), ("back", ""));
-        assert_eq!((found.labels["team"].as_str(), found.namespace.as_deref()), ("ops", Some("shop")));
-        assert_eq!(found.cursor, "x");
-        let within = of("q=back&within=1");
-        assert_eq!((within.name.as_str(), within.text.as_str()), ("", "back"));
-        let failing = of("q=back&show=failing");
-        assert_eq!((failing.order(), failing.text.as_str()), (TaskOrder::Failing, "back"));
-        assert_eq!(of("show=finished").states, [i32::from(TaskState::Finished)]);
     }
 }

@@ -1,7 +1,6 @@
 //! The output of runs as HTML: each line with its number, which is a link, its time, and the terminal's colours as classes. All else is plain text.
 
-use super::format::{ViewerClock, escape};
-use super::task_form::normalize_line_ends;
+use super::format::{ViewerClock, escape, normalize_line_ends};
 use sched_core::text::{is_safe_to_display, parse_escape_sequence};
 use sched_proto::v1::LogsChunk;
 use std::fmt::Write as _;

@@ -1,11 +1,11 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
+use super::calls::fetch_minutes;
 use super::charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket};
 use super::format::{Html, ViewerClock, format_count, format_duration, link};
-use super::queues::runs_filter;
-use super::runs::parse_instant;
-use super::search::Search;
-use super::visit::{PageContent, PageRequest};
+use super::renders::PageContent;
+use super::search::{Search, parse_instant, runs_filter};
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::TaskId;
@@ -109,10 +109,6 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         }),
     };
     PageContent::new("Timeline", &page)
-}
-
-pub(super) async fn fetch_minutes(visit: &PageRequest, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
-    visit.read_local(v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to }).await
 }
 
 fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {

@@ -1,75 +1,20 @@
 //! The form that starts a run with parameters. It is a dialog on the page of the task, and a page of its own after a mistake and for
 //! "Run again". The node checks the values.
 
+use super::calls::fetch_task;
 use super::fields::Fields;
-use super::input::{Input, InputKind};
-use super::items::{task_name, task_ref_by_id};
+use super::format::normalize_line_ends;
+use super::items::task_ref_by_id;
 use super::output::parse_run_id;
+use super::renders::PageContent;
+use super::run_form::{FIELD_PREFIX, RunForm};
 use super::session::CsrfToken;
-use super::task::fetch_task;
-use super::task_form::normalize_line_ends;
-use super::visit::{PageContent, PageRequest};
+use super::visit::PageRequest;
 use crate::problem::Problem;
-use askama::Template;
-use askama::filters::HtmlSafe;
 use axum::response::Response;
 use sched_core::call::Call;
 use sched_proto::show::format_run_id;
 use sched_proto::v1;
-
-/// A field has the name by which errors refer to its parameter.
-const FIELD_PREFIX: &str = "params.";
-
-#[derive(Template)]
-#[template(path = "trigger.html")]
-pub(super) struct RunForm {
-    up: String,
-    task: u64,
-    title: String,
-    is_dialog: bool,
-    inputs: Vec<Input>,
-    /// An error that no field shows.
-    problem: String,
-}
-
-impl HtmlSafe for RunForm {}
-
-impl RunForm {
-    /// Returns the dialog of a task that has parameters.
-    pub(super) fn dialog(visit: &PageRequest, task: &v1::Task) -> Option<Self> {
-        let form = Self { is_dialog: true, ..Self::new(visit, task, &[]) };
-        (visit.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)
-    }
-
-    fn new(visit: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {
-        let input = |(name, spec): (&String, &v1::ParamSpec)| {
-            let given = values.iter().find(|param| param.key == *name).map(|param| &param.value);
-            let value = given.or(spec.default.as_ref()).cloned().unwrap_or_default();
-            Input {
-                kind: match spec.choices.is_empty() {
-                    true if value.contains('\n') => InputKind::Lines,
-                    true => InputKind::Line,
-                    false => InputKind::Select,
-                },
-                name: format!("{FIELD_PREFIX}{name}"),
-                label: name.clone(),
-                value,
-                placeholder: if spec.default.is_none() { "Required" } else { "" },
-                help: spec.help.clone(),
-                error: String::new(),
-                choices: spec.choices.clone(),
-            }
-        };
-        Self {
-            up: visit.up.clone(),
-            task: task.id,
-            title: format!("Run {}", task_name(task)),
-            is_dialog: false,
-            inputs: task.spec.iter().flat_map(|spec| &spec.params).map(input).collect(),
-            problem: String::new(),
-        }
-    }
-}
 
 /// Shows the form, with the values of the run that the link names as `like`.
 pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {

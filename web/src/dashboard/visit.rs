@@ -2,23 +2,25 @@
 
 use super::assets::{self, HTML_CONTENT_TYPE, respond};
 use super::fields::Fields;
-use super::format::{Html, ViewerClock, escape, format_duration};
-use super::session::{self, CsrfToken, with_cookie};
-use super::{DashboardState, redirect};
+use super::format::{ViewerClock, escape, format_duration};
+use super::renders::{PageCache, PageContent, render_template};
+use super::session::{self, CsrfToken, redirect, with_cookie};
 use crate::backend::{Backend, InProcessTransport};
 use crate::problem::Problem;
 use askama::Template;
 use axum::body::{Body, to_bytes};
+use axum::http::header;
 use axum::http::request::Parts;
-use axum::http::{StatusCode, header};
 use axum::response::Response;
 use jiff::tz::TimeZone;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_proto::metadata::{UNCONFIRMED_READ, set_local_read};
 use sched_proto::rpc::{Stub, UnaryRpc};
-use sched_proto::v1::{FailureKind, StatusRequest};
+use sched_proto::v1::StatusRequest;
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::metadata::MetadataValue;
 
@@ -50,34 +52,6 @@ pub(super) struct PageRequest {
     root: String,
     /// The browser has logged in. Otherwise it is behind `schedcli ui`.
     is_session: bool,
-}
-
-/// A rendered page, before the parts that differ between viewers.
-#[derive(Clone, Default, Debug)]
-pub(super) struct PageContent {
-    pub(super) status: StatusCode,
-    pub(super) title: String,
-    pub(super) html: Html,
-    /// Warning about the whole page.
-    pub(super) warning: String,
-    /// When to ask again, if the page could not be rendered now.
-    pub(super) retry_after_s: Option<u64>,
-}
-
-impl PageContent {
-    /// Renders the content of a page.
-    ///
-    /// # Errors
-    /// The template fails, which never happens.
-    pub(super) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
-        Ok(Self { title: title.to_owned(), html: Html(render_template(template)?), ..Self::default() })
-    }
-}
-
-/// Renders a template.
-pub(super) fn render_template(template: &impl Template) -> Result<String, Problem> {
-    let error = |error: askama::Error| Problem::new(FailureKind::Internal, format!("a page was not rendered: {error}"));
-    template.render().map_err(error)
 }
 
 /// Reads a form.
@@ -270,6 +244,15 @@ fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone,
     let mut names = [query.get("tz")].into_iter().chain(remembered.iter().next().map(|(name, _)| name));
     let known = names.find_map(|name| Some((ui.node.time_zones().zone(name)?, name.to_owned())));
     known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
+}
+
+/// State shared by all pages.
+#[derive(Clone)]
+pub(super) struct DashboardState {
+    pub(super) node: Arc<dyn Backend>,
+    pub(super) renders: Arc<PageCache>,
+    /// Counts changes, at most one a second.
+    pub(super) changes: watch::Receiver<u64>,
 }
 
 #[cfg(test)]

@@ -1,11 +1,12 @@
 //! The workers, each with the runs that it has and those that it had last.
 
+use super::calls::{fetch_newest_runs, fetch_workers};
 use super::fields::Fields;
 use super::format::{Html, format_count, format_duration, link};
 use super::items::RunRow;
-use super::run::fetch_newest_runs;
+use super::renders::PageContent;
 use super::sorting::{ROWS_PER_PAGE, cursor_link};
-use super::visit::{PageContent, PageRequest};
+use super::visit::PageRequest;
 use crate::problem::Problem;
 use askama::Template;
 use sched_core::call::Call;
@@ -40,11 +41,6 @@ struct WorkerCard {
     /// The newest ended run of each of its tasks.
     ended: Vec<RunRow>,
     history: String,
-}
-
-/// Returns one page of workers.
-pub(super) async fn fetch_workers(visit: &PageRequest, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
-    visit.read_from_leader(v1::WorkersRequest { limit, cursor: cursor.to_owned() }).await
 }
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
