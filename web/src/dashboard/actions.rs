@@ -4,7 +4,7 @@
 //! filter finds. Each item is changed under a key of its own. So a form that arrives twice, or again after an unknown outcome,
 //! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
 
-use super::calls::{RETRY_TIMEOUT, fetch_task, retry_until};
+use super::calls::{RETRY_TIMEOUT, retry_until};
 use super::fields::Fields;
 use super::format::{format_count, format_number};
 use super::items::{task_name, task_ref_by_id};
@@ -460,7 +460,7 @@ async fn show_confirmation(
     let (all, subject) = (action.items.len(), action.spec.target);
     let what = match (action.items.as_slice(), subject) {
         ([item], Task) => {
-            let found = fetch_task(visit, item).await.unwrap_or_default().task;
+            let found = visit.fetch_task(item).await.unwrap_or_default().task;
             found.as_ref().map_or_else(|| format!("task {item}"), task_name)
         }
         ([item], Run) => format!("run {item}"),

@@ -32,40 +32,42 @@ pub(super) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
     }
 }
 
-/// Returns the task with an id or a name, and its ledger.
-pub(super) async fn fetch_task(visit: &PageRequest, task: &str) -> Result<v1::GetTaskReply, Problem> {
-    let task = Some(to_wire::task_ref(&TaskRef::parse(task, visit.query.get("namespace"))));
-    visit.read_local(v1::GetTaskRequest { task }).await
-}
+impl PageRequest {
+    /// Returns the task with an id or a name, and its ledger.
+    pub(super) async fn fetch_task(&self, task: &str) -> Result<v1::GetTaskReply, Problem> {
+        let task = Some(to_wire::task_ref(&TaskRef::parse(task, self.query.get("namespace"))));
+        self.read_local(v1::GetTaskRequest { task }).await
+    }
 
-/// Explains a task or run, with times in the viewer's zone.
-pub(super) async fn explain(visit: &PageRequest, subject: Subject) -> Result<Vec<String>, Problem> {
-    let request = v1::ExplainRequest { subject: Some(subject) };
-    let lines = visit.read_local(request).await?.lines;
-    Ok(lines.iter().map(|line| visit.clock.localize_instants(&strip_escape_sequences(line))).collect())
-}
+    /// Explains a task or run, with times in the viewer's zone.
+    pub(super) async fn explain(&self, subject: Subject) -> Result<Vec<String>, Problem> {
+        let request = v1::ExplainRequest { subject: Some(subject) };
+        let lines = self.read_local(request).await?.lines;
+        Ok(lines.iter().map(|line| self.clock.localize_instants(&strip_escape_sequences(line))).collect())
+    }
 
-/// Returns the newest runs of one task or of all tasks. An empty `states` matches every state.
-pub(super) async fn fetch_newest_runs(
-    visit: &PageRequest,
-    task: Option<u64>,
-    states: &[RunState],
-    limit: u32,
-) -> Result<Vec<v1::Run>, Problem> {
-    let request = v1::ListRunsRequest {
-        task: task.and_then(task_ref_by_id),
-        states: states.iter().copied().map(i32::from).collect(),
-        limit,
-        ..v1::ListRunsRequest::default()
-    };
-    Ok(visit.read_local(request).await?.runs)
-}
+    /// Returns the newest runs of one task or of all tasks. An empty `states` matches every state.
+    pub(super) async fn fetch_newest_runs(
+        &self,
+        task: Option<u64>,
+        states: &[RunState],
+        limit: u32,
+    ) -> Result<Vec<v1::Run>, Problem> {
+        let request = v1::ListRunsRequest {
+            task: task.and_then(task_ref_by_id),
+            states: states.iter().copied().map(i32::from).collect(),
+            limit,
+            ..v1::ListRunsRequest::default()
+        };
+        Ok(self.read_local(request).await?.runs)
+    }
 
-pub(super) async fn fetch_minutes(visit: &PageRequest, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
-    visit.read_local(v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to }).await
-}
+    pub(super) async fn fetch_minutes(&self, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
+        self.read_local(v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to }).await
+    }
 
-/// Returns one page of workers.
-pub(super) async fn fetch_workers(visit: &PageRequest, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
-    visit.read_from_leader(v1::WorkersRequest { limit, cursor: cursor.to_owned() }).await
+    /// Returns one page of workers.
+    pub(super) async fn fetch_workers(&self, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
+        self.read_from_leader(v1::WorkersRequest { limit, cursor: cursor.to_owned() }).await
+    }
 }

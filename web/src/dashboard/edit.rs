@@ -2,7 +2,6 @@
 //!
 //! The document travels with each request, so the node keeps no draft. Both tabs show the next starts before anything is saved.
 
-use super::calls::{fetch_minutes, fetch_task, fetch_workers};
 use super::charts::{DAY_MS, MINUTE_MS};
 use super::fields::Fields;
 use super::format::{Html, format_count, normalize_line_ends};
@@ -112,7 +111,7 @@ async fn fetch_stored_task(visit: &PageRequest, task: Option<&String>) -> Result
     let Some(task) = task else {
         return Ok(None);
     };
-    Ok(fetch_task(visit, task).await?.task)
+    Ok(visit.fetch_task(task).await?.task)
 }
 
 /// Returns the document with which a new task begins.
@@ -257,7 +256,7 @@ async fn build_groups(
         ..Input::default()
     };
     // The form works without suggestions.
-    let workers = fetch_workers(visit, SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
+    let workers = visit.fetch_workers(SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
     let labels: BTreeSet<String> =
         workers.iter().flat_map(|worker| &worker.labels).map(|(key, value)| format!("{key}={value}")).collect();
     let mut what = vec![input("name", "Name", "")];
@@ -365,7 +364,7 @@ async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Pr
 async fn describe_crowded_minute(visit: &PageRequest, times: &[i64]) -> Option<String> {
     let at = times.first().filter(|at| **at < visit.clock.now + DAY_MS && visit.is_allowed(Call::Minutes))?;
     let from = at - at.rem_euclid(MINUTE_MS);
-    let reply = fetch_minutes(visit, from, from + MINUTE_MS).await.ok()?;
+    let reply = visit.fetch_minutes(from, from + MINUTE_MS).await.ok()?;
     let starts: u64 = reply.ahead.iter().map(|minute| minute.expected).sum();
     let estimated = if reply.estimated { " (estimated)" } else { "" };
     (starts >= CROWDED_STARTS_MIN)

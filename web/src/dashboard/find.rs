@@ -1,6 +1,5 @@
 //! The find box: leads to a run, a task, the runs of a queue, or the tasks that match.
 
-use super::calls::fetch_task;
 use super::fields::Fields;
 use super::session::redirect;
 use super::visit::PageRequest;
@@ -14,7 +13,7 @@ pub(super) async fn redirect_to_search_result(visit: PageRequest) -> Response {
     if let Ok(run) = text.parse::<RunId>() {
         return redirect(&format!("runs/{run}"));
     }
-    if let Some(task) = fetch_task(&visit, text).await.ok().and_then(|reply| reply.task) {
+    if let Some(task) = visit.fetch_task(text).await.ok().and_then(|reply| reply.task) {
         return redirect(&format!("tasks/{}", task.id));
     }
     let request = v1::ListQueuesRequest { limit: PAGE_ITEMS_MAX, ..Default::default() };

@@ -1,6 +1,5 @@
 //! The first page: what needs attention, and what the last and the next day look like.
 
-use super::calls::fetch_minutes;
 use super::charts::{DAY_MS, MINUTE_MS, Range, draw_starts_chart, p99_bucket};
 use super::format::{Html, escape, format_count, format_duration, format_number};
 use super::items::{non_default_namespace, run_link, task_name};
@@ -234,7 +233,7 @@ async fn draw_day_charts(visit: &PageRequest) -> Result<Option<DayCharts>, Probl
     }
     let clock = &visit.clock;
     let minute = clock.now - clock.now.rem_euclid(MINUTE_MS);
-    let reply = fetch_minutes(visit, minute - DAY_MS, minute + DAY_MS).await?;
+    let reply = visit.fetch_minutes(minute - DAY_MS, minute + DAY_MS).await?;
     let (past, ahead) = (reply.past, reply.ahead);
     let peak = ahead.iter().map(|minute| (minute.expected, minute.begins_unix_ms)).max();
     let all: u64 = ahead.iter().map(|minute| minute.expected).sum();

@@ -1,6 +1,5 @@
 //! One run: why it failed, the end of its output, and how it differs from the last one that finished.
 
-use super::calls::{explain, fetch_newest_runs};
 use super::fields::Fields;
 use super::format::{Html, escape, format_count, format_duration, link, state_badge};
 use super::items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label};
@@ -59,10 +58,10 @@ pub(super) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
     let id = parse_run_id(run)?;
     let (reply, newest, success, failed, lines) = tokio::try_join!(
         fetch_run(visit, id),
-        fetch_newest_runs(visit, Some(id.task), &[], 1),
-        fetch_newest_runs(visit, Some(id.task), &[RunState::Finished], 1),
-        fetch_newest_runs(visit, Some(id.task), &[RunState::Failed], COMPARED_FAILURES_MAX),
-        explain(visit, Subject::Run(id)),
+        visit.fetch_newest_runs(Some(id.task), &[], 1),
+        visit.fetch_newest_runs(Some(id.task), &[RunState::Finished], 1),
+        visit.fetch_newest_runs(Some(id.task), &[RunState::Failed], COMPARED_FAILURES_MAX),
+        visit.explain(Subject::Run(id)),
     )?;
     let run = reply.run.unwrap_or_default();
     let state = run.state();

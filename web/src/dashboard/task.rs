@@ -1,6 +1,5 @@
 //! One task: whether it is well, its last and next run, and what it does. Then its durations, history and definition.
 
-use super::calls::{explain, fetch_newest_runs, fetch_task};
 use super::charts::{DAY_MS, Occurrence, draw_durations};
 use super::format::{Html, ViewerClock, escape, format_duration, link_addresses};
 use super::items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id};
@@ -86,11 +85,11 @@ struct HistoryLine {
 }
 
 pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
-    let reply = fetch_task(visit, task).await?;
+    let reply = visit.fetch_task(task).await?;
     let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
     let (lines, runs, ahead, revisions) = tokio::try_join!(
-        explain(visit, Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
-        fetch_newest_runs(visit, Some(task.id), &[], RUNS_MAX),
+        visit.explain(Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
+        visit.fetch_newest_runs(Some(task.id), &[], RUNS_MAX),
         fetch_upcoming(visit, &task),
         visit.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
     )?;

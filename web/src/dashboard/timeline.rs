@@ -1,6 +1,5 @@
 //! Past and future runs in a range of time: all tasks on one scale.
 
-use super::calls::fetch_minutes;
 use super::charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket};
 use super::format::{Html, ViewerClock, format_count, format_duration, link};
 use super::renders::PageContent;
@@ -79,12 +78,12 @@ pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let reply = visit.read_local(request).await?;
     let may_count = visit.is_allowed(Call::Minutes);
     let minutes = match may_count {
-        true => draw_starts_chart(&fetch_minutes(visit, range.from, range.to).await?, range, clock),
+        true => draw_starts_chart(&visit.fetch_minutes(range.from, range.to).await?, range, clock),
         false => String::new(),
     };
     let wants_lateness = may_count && fields.has("late");
     let lateness = match wants_lateness {
-        true => hourly_lateness(&fetch_minutes(visit, clock.now - 7 * DAY_MS, clock.now).await?, clock),
+        true => hourly_lateness(&visit.fetch_minutes(clock.now - 7 * DAY_MS, clock.now).await?, clock),
         false => Vec::new(),
     };
     let hint = match (reply.more, fields.has("q")) {

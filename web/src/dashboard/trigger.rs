@@ -1,7 +1,6 @@
 //! The form that starts a run with parameters. It is a dialog on the page of the task, and a page of its own after a mistake and for
 //! "Run again". The node checks the values.
 
-use super::calls::fetch_task;
 use super::fields::Fields;
 use super::format::normalize_line_ends;
 use super::items::task_ref_by_id;
@@ -19,7 +18,7 @@ use sched_proto::v1;
 /// Shows the form, with the values of the run that the link names as `like`.
 pub(super) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
     visit.access.check_call(Call::Trigger, None)?;
-    let task = fetch_task(visit, task).await?.task.unwrap_or_default();
+    let task = visit.fetch_task(task).await?.task.unwrap_or_default();
     let earlier = match visit.query.get("like") {
         "" => None,
         run => visit.read_local(v1::GetRunRequest { run: Some(parse_run_id(run)?) }).await?.run,
@@ -35,7 +34,7 @@ pub(super) async fn submit(
     key: &CsrfToken,
     task: &str,
 ) -> Result<Response, Problem> {
-    let task = fetch_task(visit, task).await?.task.unwrap_or_default();
+    let task = visit.fetch_task(task).await?.task.unwrap_or_default();
     let params = read_values(&task, fields);
     let mut form = RunForm::new(visit, &task, &params);
     // The back button shows a form with the same key. With other values, it asks for another run.

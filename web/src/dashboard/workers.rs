@@ -1,6 +1,5 @@
 //! The workers, each with the runs that it has and those that it had last.
 
-use super::calls::{fetch_newest_runs, fetch_workers};
 use super::fields::Fields;
 use super::format::{Html, format_count, format_duration, link};
 use super::items::RunRow;
@@ -45,9 +44,9 @@ struct WorkerCard {
 
 pub(super) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (reply, held, ended) = tokio::try_join!(
-        fetch_workers(visit, ROWS_PER_PAGE, visit.query.get("cursor")),
-        fetch_newest_runs(visit, None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
-        fetch_newest_runs(visit, None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
+        visit.fetch_workers(ROWS_PER_PAGE, visit.query.get("cursor")),
+        visit.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
+        visit.fetch_newest_runs(None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
     )?;
     let page = Page {
         may_drain: visit.is_allowed(Call::DrainWorker),
