@@ -2,51 +2,18 @@
 //!
 //! A request becomes a [`PageRequest`]: the caller, the filters of its link, and its time zone. A page first brings this node's
 //! tables up to date, and then reads them with the usual calls. Without a quorum it shows the contents of the tables, with a
-//! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`renders`]).
+//! warning. Viewers with the same rights share a rendered page for a second, and an older one under overload ([`components::renders`]).
 //!
 //! Everything that changes something is a form, which is carried out once however often it arrives ([`actions`], [`session`]). A stream
 //! notifies browsers of changes, and the script loads the page again ([`live`]).
 //!
-//! Templates only place texts. A field that a template marks as `safe` was made by [`mod@format`], [`charts`] or [`text`], which escape
-//! untrusted text.
+//! [`pages`] are built from [`components`]. Templates escape every string. Only [`Html`](components::format::Html), nested templates,
+//! charts and the output of runs are inserted as they are; the code that builds them escapes untrusted text.
 
-mod actions;
-mod assets;
-mod calls;
-mod channels;
-mod charts;
-mod cluster;
-mod edit;
-mod fields;
-mod find;
-mod format;
-mod input;
-mod items;
-mod live;
-mod missed;
-mod now;
-mod output;
-mod param_rows;
-mod queues;
-mod renders;
-mod run;
-mod run_form;
-mod runs;
-mod schedule_words;
-mod search;
-mod session;
-mod sign_on;
-mod sorting;
-mod task;
-mod task_form;
-mod tasks;
-mod text;
-mod timeline;
-mod trigger;
-mod visit;
-mod workers;
+mod components;
+mod pages;
 
-pub use sign_on::sign_on_url;
+pub use pages::sign_on::sign_on_url;
 
 use crate::backend::Backend;
 use crate::problem::Problem;
@@ -59,12 +26,17 @@ use axum::http::{Method, StatusCode};
 use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use renders::{PageCache, PageContent};
+use components::renders::{PageCache, PageContent};
+use components::session::{self, CsrfToken, redirect};
+use components::visit::{self, DashboardState, PageRequest, read_form};
+use components::{assets, output};
+use pages::{
+    actions, channels, cluster, edit, find, live, now, queues, run, runs, sign_on, task, tasks, timeline, trigger,
+    workers,
+};
 use sched_proto::v1::FailureKind;
-use session::{CsrfToken, redirect};
 use std::sync::Arc;
 use tokio::sync::watch;
-use visit::{DashboardState, PageRequest, read_form};
 
 /// Returns the routes of the dashboard.
 pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {

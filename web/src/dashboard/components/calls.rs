@@ -1,0 +1,73 @@
+//! Calls to the node that several pages share.
+
+use super::items::task_ref_by_id;
+use super::visit::PageRequest;
+use crate::problem::Problem;
+use sched_core::ids::TaskRef;
+use sched_core::text::strip_escape_sequences;
+use sched_proto::convert::{is_retryable, to_wire};
+use sched_proto::v1::explain_request::Subject;
+use sched_proto::v1::{self, RunState};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long calls are tried again while the cluster elects a leader.
+pub(crate) const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
+
+const RETRY_DELAY: Duration = Duration::from_millis(500);
+
+/// Repeats a call while the cluster cannot answer it, up to a deadline.
+pub(crate) async fn retry_until<T, F: Future<Output = Result<T, Problem>>>(
+    until: Instant,
+    call: impl Fn() -> F,
+) -> Result<T, Problem> {
+    loop {
+        match call().await {
+            Err(problem) if is_retryable(problem.failure.kind()) && Instant::now() < until => {
+                let asked = Duration::from_millis(problem.failure.retry_after_ms);
+                tokio::time::sleep(asked.clamp(RETRY_DELAY / 5, RETRY_DELAY)).await;
+            }
+            outcome => return outcome,
+        }
+    }
+}
+
+impl PageRequest {
+    /// Returns the task with an id or a name, and its ledger.
+    pub(crate) async fn fetch_task(&self, task: &str) -> Result<v1::GetTaskReply, Problem> {
+        let task = Some(to_wire::task_ref(&TaskRef::parse(task, self.query.get("namespace"))));
+        self.read_local(v1::GetTaskRequest { task }).await
+    }
+
+    /// Explains a task or run, with times in the viewer's zone.
+    pub(crate) async fn explain(&self, subject: Subject) -> Result<Vec<String>, Problem> {
+        let request = v1::ExplainRequest { subject: Some(subject) };
+        let lines = self.read_local(request).await?.lines;
+        Ok(lines.iter().map(|line| self.clock.localize_instants(&strip_escape_sequences(line))).collect())
+    }
+
+    /// Returns the newest runs of one task or of all tasks. An empty `states` matches every state.
+    pub(crate) async fn fetch_newest_runs(
+        &self,
+        task: Option<u64>,
+        states: &[RunState],
+        limit: u32,
+    ) -> Result<Vec<v1::Run>, Problem> {
+        let request = v1::ListRunsRequest {
+            task: task.and_then(task_ref_by_id),
+            states: states.iter().copied().map(i32::from).collect(),
+            limit,
+            ..v1::ListRunsRequest::default()
+        };
+        Ok(self.read_local(request).await?.runs)
+    }
+
+    pub(crate) async fn fetch_minutes(&self, from: i64, to: i64) -> Result<v1::MinutesReply, Problem> {
+        self.read_local(v1::MinutesRequest { from_unix_ms: from, to_unix_ms: to }).await
+    }
+
+    /// Returns one page of workers.
+    pub(crate) async fn fetch_workers(&self, limit: u32, cursor: &str) -> Result<v1::WorkersReply, Problem> {
+        self.read_from_leader(v1::WorkersRequest { limit, cursor: cursor.to_owned() }).await
+    }
+}

@@ -1,0 +1,80 @@
+//! Fields of queries and forms.
+
+use axum::http::Uri;
+
+/// Names with their texts, in order. A name can occur several times.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct Fields(Vec<(String, String)>);
+
+impl Fields {
+    /// Reads a query, or the body of a form.
+    pub(crate) fn parse(encoded: &[u8]) -> Self {
+        Self(form_urlencoded::parse(encoded).into_owned().collect())
+    }
+
+    /// Reads the query of a URL.
+    pub(crate) fn from_query(uri: &Uri) -> Self {
+        Self::parse(uri.query().unwrap_or_default().as_bytes())
+    }
+
+    /// Returns the first text of a name without spaces around it, or an empty one.
+    pub(crate) fn get(&self, name: &str) -> &str {
+        let found = self.0.iter().find(|(known, _)| known == name);
+        found.map_or("", |(_, text)| text.trim())
+    }
+
+    /// Whether a field has a value that is not blank.
+    pub(crate) fn has(&self, name: &str) -> bool {
+        !self.get(name).is_empty()
+    }
+
+    /// Returns all texts of a name.
+    pub(crate) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
+        self.iter().filter(move |(known, _)| *known == name).map(|(_, text)| text)
+    }
+
+    /// Returns the same with another text for a name. An empty text removes it.
+    pub(crate) fn with(&self, name: &str, text: &str) -> Self {
+        let mut fields = self.clone();
+        fields.0.retain(|(known, _)| known != name);
+        if !text.is_empty() {
+            fields.0.push((name.to_owned(), text.to_owned()));
+        }
+        fields
+    }
+
+    /// Returns the pairs.
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.0.iter().map(|(name, text)| (name.as_str(), text.as_str()))
+    }
+
+    /// Writes a query, without fields that have no text.
+    pub(crate) fn to_query(&self) -> String {
+        let mut query = form_urlencoded::Serializer::new(String::new());
+        query.extend_pairs(self.iter().filter(|(_, text)| !text.is_empty()));
+        query.finish()
+    }
+
+    /// Writes a link to a path with these fields as its query.
+    pub(crate) fn to_url(&self, path: &str) -> String {
+        match self.to_query() {
+            query if query.is_empty() => path.to_owned(),
+            query => format!("{path}?{query}"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn links_keep_the_other_fields() {
+        let fields = Fields::parse(b"q=a+b%26&item=1&item=2&empty=");
+        assert_eq!(fields.get("q"), "a b&");
+        assert_eq!(fields.get_all("item").collect::<Vec<_>>(), ["1", "2"]);
+        assert_eq!((fields.get("none"), fields.get("empty")), ("", ""));
+        assert_eq!(fields.with("item", "3").to_url("tasks"), "tasks?q=a+b%26&item=3");
+        assert_eq!(fields.with("item", "").with("q", "").to_url("tasks"), "tasks");
+    }
+}

@@ -1,0 +1,57 @@
+//! A field of a form, with its label, help and error.
+
+use askama::Template;
+use askama::filters::HtmlSafe;
+use sched_proto::v1::Failure;
+
+#[derive(Default, Debug)]
+pub(crate) enum InputKind {
+    /// One line; the choices are suggestions.
+    #[default]
+    Line,
+    Lines,
+    /// One of the choices, or none if there is a placeholder for that.
+    Select,
+    /// The help says where the value is.
+    Absent,
+}
+
+#[derive(Template, Default, Debug)]
+#[template(path = "input.html")]
+pub(crate) struct Input {
+    pub(crate) kind: InputKind,
+    pub(crate) name: String,
+    pub(crate) label: String,
+    pub(crate) value: String,
+    pub(crate) placeholder: &'static str,
+    pub(crate) help: String,
+    pub(crate) error: String,
+    pub(crate) choices: Vec<String>,
+}
+
+impl HtmlSafe for Input {}
+
+impl Input {
+    /// Shows a refusal, with the label in place of the field's name in documents.
+    pub(crate) fn set_error(&mut self, failure: &Failure) {
+        self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
+            Some(problem) if problem.starts_with("is ") || problem.starts_with("needs ") => {
+                format!("{} {problem}", self.label)
+            }
+            problem => problem.unwrap_or(&failure.message).to_owned(),
+        };
+    }
+
+    pub(crate) fn with_kind(self, kind: InputKind) -> Self {
+        Self { kind, ..self }
+    }
+
+    pub(crate) fn with_placeholder(self, placeholder: &'static str) -> Self {
+        Self { placeholder, ..self }
+    }
+
+    pub(crate) fn with_choices(self, choices: impl IntoIterator<Item = impl ToString>) -> Self {
+        let choices = choices.into_iter().map(|choice| choice.to_string()).collect();
+        Self { choices, ..self }
+    }
+}

@@ -1,0 +1,249 @@
+//! Tasks and runs as rows of tables.
+
+use super::charts::draw_history_strip;
+use super::fields::Fields;
+use super::format::{Html, escape, format_duration};
+use super::schedule_words::format_interval;
+use super::visit::PageRequest;
+use sched_core::TaskId;
+use sched_core::call::Call;
+use sched_core::queue::display_name;
+use sched_core::schedule::{Schedule, explain};
+use sched_core::task::{TaskSpec, catch_panic};
+use sched_core::text::strip_escape_sequences;
+use sched_proto::show::{State, decode_task_spec, format_run_id};
+use sched_proto::v1::next_run::Next;
+use sched_proto::v1::{self, RunState, TaskState};
+
+/// Class of states that need attention.
+const ATTENTION_CLASS: &str = "failed";
+/// Class of states in which nothing happens.
+const INACTIVE_CLASS: &str = "off";
+
+/// Returns a reference to a task by its id.
+pub(crate) fn task_ref_by_id(id: u64) -> Option<v1::TaskRef> {
+    Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(id)) })
+}
+
+/// Returns the name of a run's task.
+pub(crate) fn task_name_of_run(run: &v1::Run) -> String {
+    display_name(run.task_name.as_deref(), run.job_title.as_deref(), TaskId(run.id.unwrap_or_default().task))
+}
+
+/// Returns the namespace of a task, unless it is the default one.
+pub(crate) fn non_default_namespace(task: &v1::Task) -> String {
+    let namespace = task.spec.as_ref().map(|spec| spec.namespace.as_str());
+    namespace.filter(|name| *name != "default").unwrap_or_default().to_owned()
+}
+
+/// Returns the name of a task.
+pub(crate) fn task_name(task: &v1::Task) -> String {
+    let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
+    let title = name.is_none().then(|| decode_task_spec(task)?.job_title()).flatten();
+    display_name(name, title.as_deref(), TaskId(task.id))
+}
+
+/// The state of a task as people see it. Those that need attention come first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+pub(crate) enum Condition {
+    Failing,
+    Waiting,
+    Running,
+    Paused,
+    Ok,
+    /// It has not run yet.
+    New,
+    Failed,
+    Finished,
+    Dequeued,
+}
+
+impl Condition {
+    pub(crate) fn of(task: &v1::Task) -> Self {
+        match task.state() {
+            _ if task.pause.is_some() => Self::Paused,
+            _ if task.failing_since_unix_ms.is_some() => Self::Failing,
+            TaskState::Running if !task.waiting => Self::Running,
+            TaskState::Running | TaskState::Spooled => Self::Waiting,
+            TaskState::Failed => Self::Failed,
+            TaskState::Finished => Self::Finished,
+            TaskState::Terminated => Self::Dequeued,
+            _ if task.runs_created == 0 => Self::New,
+            TaskState::Queued | TaskState::Unspecified => Self::Ok,
+        }
+    }
+
+    pub(crate) fn label_and_class(self) -> (&'static str, &'static str) {
+        match self {
+            Self::Failing => ("FAILING", ATTENTION_CLASS),
+            Self::Waiting => ("WAITING", "waiting"),
+            Self::Running => ("RUNNING", "running"),
+            Self::Paused => ("PAUSED", "paused"),
+            Self::Ok => ("OK", "well"),
+            Self::New => ("NEW", INACTIVE_CLASS),
+            Self::Failed => ("FAILED", ATTENTION_CLASS),
+            Self::Finished => ("FINISHED", INACTIVE_CLASS),
+            Self::Dequeued => ("DEQUEUED", INACTIVE_CLASS),
+        }
+    }
+}
+
+/// Returns when a task starts next. A calendar may close the time in between.
+pub(crate) fn next_start(task: &v1::Task) -> Option<i64> {
+    match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
+        Some(Next::AtUnixMs(at)) if task.closed_by.is_none() => Some(*at),
+        _ => task.next_open_unix_ms,
+    }
+}
+
+/// Returns when a run of a task last finished or failed.
+pub(crate) fn last_end(task: &v1::Task) -> Option<i64> {
+    task.finished_at_unix_ms.max(task.failed_at_unix_ms)
+}
+
+/// Returns a schedule in words. It names its zone unless that is the viewer's.
+pub(crate) fn describe_schedule_of(visit: &PageRequest, spec: &TaskSpec) -> String {
+    match &spec.schedule {
+        Schedule::Now => "once".to_owned(),
+        Schedule::Manual => "on request".to_owned(),
+        Schedule::Every { every_ms, .. } => format_interval(*every_ms),
+        schedule => {
+            let text = schedule.to_string();
+            let (key, zones) = (spec.name.as_deref().unwrap_or(&text), &*visit.ui.node.time_zones());
+            let words = catch_panic(|| explain(schedule, key, zones).ok()).flatten().unwrap_or(text);
+            visit.clock.localize_instants(words.trim_end_matches(&format!(", {}", visit.clock.name)))
+        }
+    }
+}
+
+/// Returns the last line of a run's output, unless the reason has it.
+pub(crate) fn last_line_beside_reason(run: &v1::Run) -> String {
+    let line = strip_escape_sequences(&run.last_line);
+    if run.reason.contains(&line) { String::new() } else { line }
+}
+
+/// A task in a table.
+pub(crate) struct TaskRow {
+    pub(crate) id: u64,
+    pub(crate) name: String,
+    pub(crate) namespace: String,
+    pub(crate) strip: String,
+    pub(crate) schedule: String,
+    pub(crate) next: Html,
+    pub(crate) last: Html,
+    /// Each with the address of the tasks that have it.
+    pub(crate) labels: Vec<(String, String)>,
+    pub(crate) usual: String,
+    pub(crate) state: &'static str,
+    pub(crate) kind: &'static str,
+}
+
+impl TaskRow {
+    pub(crate) fn new(visit: &PageRequest, task: &v1::Task) -> Self {
+        let (state, kind) = Condition::of(task).label_and_class();
+        let relative = |at: Option<i64>| at.map(|at| visit.clock.relative_html(at)).unwrap_or_default();
+        let labels = task.spec.iter().flat_map(|spec| &spec.labels).map(|(key, value)| {
+            let label = format!("{key}={value}");
+            let others = Fields::default().with("q", &label).to_url(&format!("{}tasks", visit.up));
+            (label, others)
+        });
+        Self {
+            id: task.id,
+            name: task_name(task),
+            namespace: non_default_namespace(task),
+            strip: draw_history_strip(&task.recent),
+            schedule: decode_task_spec(task).map(|spec| describe_schedule_of(visit, &spec)).unwrap_or_default(),
+            next: relative(next_start(task)),
+            last: relative(last_end(task)),
+            labels: labels.collect(),
+            usual: task.usual_ms.map(format_duration).unwrap_or_default(),
+            state,
+            kind,
+        }
+    }
+}
+
+/// A run, or a line of the ledger, in a table.
+#[derive(Default)]
+pub(crate) struct RunRow {
+    pub(crate) id: String,
+    pub(crate) task: u64,
+    pub(crate) name: String,
+    pub(crate) state: String,
+    pub(crate) kind: &'static str,
+    pub(crate) at: Html,
+    pub(crate) late: String,
+    pub(crate) ran: String,
+    pub(crate) worker: String,
+    pub(crate) reason: String,
+    /// Last line of the output.
+    pub(crate) line: String,
+    pub(crate) has_action: bool,
+    /// Action of the button.
+    pub(crate) action: String,
+    pub(crate) label: &'static str,
+}
+
+/// Returns the state of a run in the words of the filters.
+pub(crate) fn run_state_label(state: RunState) -> String {
+    match state {
+        RunState::Pending => "WAITING".to_owned(),
+        RunState::Terminated => "CANCELLED".to_owned(),
+        state => State(state).to_string(),
+    }
+}
+
+/// Returns the class of a run's state.
+pub(crate) fn run_state_class(state: RunState) -> &'static str {
+    match state {
+        RunState::Failed | RunState::Lost => ATTENTION_CLASS,
+        RunState::Pending => "waiting",
+        RunState::Assigned | RunState::Running => "running",
+        RunState::Terminated | RunState::Unspecified => INACTIVE_CLASS,
+        RunState::Finished => "",
+    }
+}
+
+/// Returns how long a run ran or has been running.
+pub(crate) fn run_duration_ms(visit: &PageRequest, run: &v1::Run) -> Option<u64> {
+    run.ran_ms.or_else(|| Some(visit.clock.now.abs_diff(run.started_at_unix_ms?)))
+}
+
+/// Returns how late a run was, unless it was on time.
+pub(crate) fn format_lateness(run: &v1::Run) -> String {
+    let late = run.late_ms.and_then(|ms| u64::try_from(ms).ok());
+    late.map(format_duration).unwrap_or_default()
+}
+
+impl RunRow {
+    pub(crate) fn new(visit: &PageRequest, run: &v1::Run) -> Self {
+        let id = run.id.unwrap_or_default();
+        let (text, state) = (format_run_id(id), run.state());
+        let (action, label) = match state {
+            RunState::Failed | RunState::Terminated => ("retry", "Retry"),
+            RunState::Pending | RunState::Assigned | RunState::Running if !run.cancelling => ("cancel", "Cancel…"),
+            _ => ("", ""),
+        };
+        Self {
+            task: id.task,
+            name: task_name_of_run(run),
+            state: run_state_label(state),
+            kind: run_state_class(state),
+            at: visit.clock.short_html(run.scheduled_at_unix_ms),
+            late: format_lateness(run),
+            ran: run_duration_ms(visit, run).map(format_duration).unwrap_or_default(),
+            worker: run.worker.clone(),
+            reason: if state == RunState::Finished { String::new() } else { run.reason.clone() },
+            line: last_line_beside_reason(run),
+            has_action: !action.is_empty() && visit.is_allowed(Call::Retry),
+            action: format!("{action} {text}"),
+            label,
+            id: text,
+        }
+    }
+}
+
+/// Returns a link to a run.
+pub(crate) fn run_link(visit: &PageRequest, run: &str, text: &str) -> String {
+    format!("<a href=\"{}runs/{run}\" data-key=\"o\">{}</a>", visit.up, escape(text))
+}

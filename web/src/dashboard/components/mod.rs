@@ -1,0 +1,21 @@
+//! What pages are built from: the request and its session, calls, filters, table rows, charts and forms. No component uses a page.
+
+pub(super) mod assets;
+pub(super) mod calls;
+pub(super) mod charts;
+pub(super) mod fields;
+pub(super) mod format;
+pub(super) mod input;
+pub(super) mod items;
+pub(super) mod missed;
+pub(super) mod output;
+pub(super) mod param_rows;
+pub(super) mod renders;
+pub(super) mod run_form;
+pub(super) mod schedule_words;
+pub(super) mod search;
+pub(super) mod session;
+pub(super) mod sorting;
+pub(super) mod task_form;
+pub(super) mod text;
+pub(super) mod visit;

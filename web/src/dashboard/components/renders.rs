@@ -1,0 +1,199 @@
+//! Rendered pages of the last second, so that many viewers of a page cost as much as one.
+//!
+//! If a page cannot be rendered because of overload, rendering is not tried again for each viewer. All viewers get the last good page, with
+//! its age.
+
+use super::format::{Html, format_duration};
+use crate::problem::Problem;
+use askama::Template;
+use axum::http::StatusCode;
+use parking_lot::Mutex;
+use sched_proto::v1::FailureKind;
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+use tokio::sync::OnceCell;
+use tokio::time::Instant;
+
+/// How long a page is sent again.
+const CACHED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
+/// Maximum number of cached pages.
+const PAGES_MAX: usize = 256;
+/// Number of old pages to keep. They are sent only while the node is too busy for new ones.
+const OLD_PAGES_MAX: usize = 32;
+
+type RenderResult = Result<Arc<PageContent>, Problem>;
+
+/// Pages by the key of their view.
+#[derive(Default)]
+pub(crate) struct PageCache {
+    kept: Mutex<HashMap<String, Arc<Entry>>>,
+    /// How long the newest page took to render.
+    took: Mutex<Duration>,
+    /// A page was rendered without the confirmation of a quorum.
+    has_doubt: AtomicBool,
+}
+
+struct Entry {
+    began: Instant,
+    /// Number of changes that viewers knew of.
+    change: u64,
+    page: OnceCell<RenderResult>,
+    /// The last good page before this one, and when it was begun.
+    last: Option<(Instant, Arc<PageContent>)>,
+}
+
+impl Entry {
+    /// Returns the newest good page.
+    fn newest_good_page(&self) -> Option<(Instant, Arc<PageContent>)> {
+        match self.page.get() {
+            Some(Ok(content)) if content.retry_after_s.is_none() => Some((self.began, content.clone())),
+            _ => self.last.clone(),
+        }
+    }
+
+    /// Returns the last good page again, with its age, or else the problem.
+    fn fall_back_to_stale_page(&self, problem: Problem) -> RenderResult {
+        let Some((began, content)) = &self.last else {
+            return Err(problem);
+        };
+        let age = format_duration(u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX));
+        let mut warning = format!("Too many calls at the moment. This page is {age} old.");
+        if !content.warning.is_empty() {
+            warning = format!("{warning} {}", content.warning);
+        }
+        Ok(Arc::new(PageContent { warning, retry_after_s: problem.retry_after_s(), ..PageContent::clone(content) }))
+    }
+}
+
+impl PageCache {
+    /// Returns a page that contains all changes up to `change`, and renders it unless another caller has done so or is doing it.
+    pub(crate) async fn get_or_render(
+        &self,
+        key: String,
+        change: u64,
+        render: impl Future<Output = RenderResult>,
+    ) -> RenderResult {
+        let entry = self.entry(key, change);
+        let rendered = entry.page.get_or_init(|| async {
+            let rendered = match render.await {
+                // That was fast, but viewers should not load pages more often because of it.
+                Err(problem) if problem.has_kind(FailureKind::Overloaded) => {
+                    return entry.fall_back_to_stale_page(problem);
+                }
+                rendered => rendered,
+            };
+            *self.took.lock() = entry.began.elapsed();
+            rendered
+        });
+        rendered.await.clone()
+    }
+
+    fn entry(&self, key: String, change: u64) -> Arc<Entry> {
+        let mut kept = self.kept.lock();
+        let is_new = |entry: &Arc<Entry>| entry.change >= change && entry.began.elapsed() < CACHED_PAGE_AGE_MAX;
+        let before = kept.get(&key);
+        if let Some(entry) = before.filter(|entry| is_new(entry)) {
+            return entry.clone();
+        }
+        let last = before.and_then(|entry| entry.newest_good_page());
+        if kept.len() >= OLD_PAGES_MAX {
+            kept.retain(|_, entry| is_new(entry));
+        }
+        let entry = Arc::new(Entry { began: Instant::now(), change, page: OnceCell::new(), last });
+        if kept.len() < PAGES_MAX {
+            kept.insert(key, entry.clone());
+        }
+        entry
+    }
+
+    /// Returns how long the newest page took.
+    pub(crate) fn last_render_time(&self) -> Duration {
+        *self.took.lock()
+    }
+
+    /// Records that a page was rendered without the confirmation of a quorum.
+    pub(crate) fn record_unconfirmed_render(&self) {
+        self.has_doubt.store(true, Ordering::Relaxed);
+    }
+
+    /// Returns whether there was such a page since the last call.
+    pub(crate) fn take_rendered_without_quorum_flag(&self) -> bool {
+        self.has_doubt.swap(false, Ordering::Relaxed)
+    }
+}
+
+/// A rendered page, before the parts that differ between viewers.
+#[derive(Clone, Default, Debug)]
+pub(crate) struct PageContent {
+    pub(crate) status: StatusCode,
+    pub(crate) title: String,
+    pub(crate) html: Html,
+    /// Warning about the whole page.
+    pub(crate) warning: String,
+    /// When to ask again, if the page could not be rendered now.
+    pub(crate) retry_after_s: Option<u64>,
+}
+
+impl PageContent {
+    /// Renders the content of a page.
+    ///
+    /// # Errors
+    /// The template fails, which never happens.
+    pub(crate) fn new(title: &str, template: &impl Template) -> Result<Self, Problem> {
+        Ok(Self { title: title.to_owned(), html: Html(render_template(template)?), ..Self::default() })
+    }
+}
+
+/// Renders a template.
+pub(crate) fn render_template(template: &impl Template) -> Result<String, Problem> {
+    let error = |error: askama::Error| Problem::new(FailureKind::Internal, format!("a page was not rendered: {error}"));
+    template.render().map_err(error)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::future::{join_all, ready};
+    use std::sync::atomic::AtomicU32;
+
+    #[tokio::test(start_paused = true)]
+    async fn viewers_share_a_page_until_something_changes() {
+        let renders = PageCache::default();
+        let count = AtomicU32::new(0);
+        let get = |key: &str, change| {
+            renders.get_or_render(key.to_owned(), change, async {
+                tokio::task::yield_now().await;
+                count.fetch_add(1, Ordering::Relaxed);
+                Ok(Arc::default())
+            })
+        };
+        join_all((0..20).map(|_| get("now", 1))).await;
+        assert_eq!(count.load(Ordering::Relaxed), 1);
+        for (key, change, expected) in [("tasks", 1, 2), ("now", 2, 3), ("now", 2, 3)] {
+            get(key, change).await.unwrap();
+            assert_eq!(count.load(Ordering::Relaxed), expected);
+        }
+        tokio::time::advance(CACHED_PAGE_AGE_MAX).await;
+        get("now", 2).await.unwrap();
+        assert_eq!(count.load(Ordering::Relaxed), 4);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn overload_serves_last_good_page_with_its_age() {
+        let renders = PageCache::default();
+        let get = |change, rendered| renders.get_or_render("now".to_owned(), change, ready(rendered));
+        let overloaded = || Err(Problem::new(FailureKind::Overloaded, "too many calls"));
+        assert!(get(1, overloaded()).await.is_err());
+        let good = PageContent { html: Html("rows".to_owned()), ..PageContent::default() };
+        get(2, Ok(Arc::new(good))).await.unwrap();
+        for (change, age) in [(3, "5 s"), (4, "10 s")] {
+            tokio::time::advance(Duration::from_secs(5)).await;
+            let page = get(change, overloaded()).await.unwrap();
+            assert_eq!((page.html.0.as_str(), page.retry_after_s), ("rows", Some(1)));
+            let expected = format!("Too many calls at the moment. This page is {age} old.");
+            assert_eq!(page.warning, expected);
+        }
+    }
+}

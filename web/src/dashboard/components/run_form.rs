@@ -1,0 +1,63 @@
+//! The form that asks for the parameters of a run: a dialog on the page of a task, or a page of its own.
+
+use super::input::{Input, InputKind};
+use super::items::task_name;
+use super::visit::PageRequest;
+use askama::Template;
+use askama::filters::HtmlSafe;
+use sched_core::call::Call;
+use sched_proto::v1;
+
+/// A field has the name by which errors refer to its parameter.
+pub(crate) const FIELD_PREFIX: &str = "params.";
+
+#[derive(Template)]
+#[template(path = "trigger.html")]
+pub(crate) struct RunForm {
+    up: String,
+    task: u64,
+    pub(crate) title: String,
+    is_dialog: bool,
+    pub(crate) inputs: Vec<Input>,
+    /// An error that no field shows.
+    pub(crate) problem: String,
+}
+
+impl HtmlSafe for RunForm {}
+
+impl RunForm {
+    /// Returns the dialog of a task that has parameters.
+    pub(crate) fn dialog(visit: &PageRequest, task: &v1::Task) -> Option<Self> {
+        let form = Self { is_dialog: true, ..Self::new(visit, task, &[]) };
+        (visit.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)
+    }
+
+    pub(crate) fn new(visit: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {
+        let input = |(name, spec): (&String, &v1::ParamSpec)| {
+            let given = values.iter().find(|param| param.key == *name).map(|param| &param.value);
+            let value = given.or(spec.default.as_ref()).cloned().unwrap_or_default();
+            Input {
+                kind: match spec.choices.is_empty() {
+                    true if value.contains('\n') => InputKind::Lines,
+                    true => InputKind::Line,
+                    false => InputKind::Select,
+                },
+                name: format!("{FIELD_PREFIX}{name}"),
+                label: name.clone(),
+                value,
+                placeholder: if spec.default.is_none() { "Required" } else { "" },
+                help: spec.help.clone(),
+                error: String::new(),
+                choices: spec.choices.clone(),
+            }
+        };
+        Self {
+            up: visit.up.clone(),
+            task: task.id,
+            title: format!("Run {}", task_name(task)),
+            is_dialog: false,
+            inputs: task.spec.iter().flat_map(|spec| &spec.params).map(input).collect(),
+            problem: String::new(),
+        }
+    }
+}

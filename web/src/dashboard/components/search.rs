@@ -1,0 +1,269 @@
+//! The filters of the lists of tasks and runs, such as the search `backup team=ops namespace:shop worker:w1`.
+//!
+//! A page and its "all that match" actions build their calls here, so both find the same items.
+
+use super::fields::Fields;
+use super::format::ViewerClock;
+use super::items::last_line_beside_reason;
+use super::sorting::ROWS_PER_PAGE;
+use crate::problem::Problem;
+use sched_core::hash;
+use sched_core::ids::TaskRef;
+use sched_core::schedule::parse_duration;
+use sched_proto::convert::to_wire;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1::{self, RunState, TaskOrder, TaskState};
+use std::collections::BTreeMap;
+
+/// Failed and cancelled runs are shown this far back, unless the link says otherwise.
+const DEFAULT_SINCE: &str = "24h";
+
+/// A search, taken apart. All parts must match.
+#[derive(Clone, PartialEq, Eq, Default, Debug)]
+pub(crate) struct Search {
+    /// Part of a name.
+    pub(crate) text: String,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) namespace: Option<String>,
+    pub(crate) worker: String,
+}
+
+impl Search {
+    /// Reads a search. Every text is valid.
+    pub(crate) fn parse(text: &str) -> Self {
+        let mut search = Self::default();
+        let mut words = Vec::new();
+        for word in text.split_whitespace() {
+            if let Some(namespace) = word.strip_prefix("namespace:") {
+                search.namespace = Some(namespace.to_owned());
+            } else if let Some(worker) = word.strip_prefix("worker:") {
+                search.worker = worker.to_owned();
+            } else if let Some((label, value)) = word.split_once('=').filter(|(label, _)| !label.is_empty()) {
+                search.labels.insert(label.to_owned(), value.to_owned());
+            } else {
+                words.push(word);
+            }
+        }
+        search.text = words.join(" ");
+        search
+    }
+}
+
+/// Returns the call behind the filters of a link.
+pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
+    let search = Search::parse(fields.get("q"));
+    let (order, state) = match fields.get("show") {
+        "failing" => (TaskOrder::Failing, None),
+        "missed" => (TaskOrder::Missed, None),
+        "paused" => (TaskOrder::Paused, None),
+        "due" => (TaskOrder::Due, None),
+        "running" => (TaskOrder::Unspecified, Some(TaskState::Running)),
+        "failed" => (TaskOrder::Unspecified, Some(TaskState::Failed)),
+        "finished" => (TaskOrder::Unspecified, Some(TaskState::Finished)),
+        "terminated" => (TaskOrder::Unspecified, Some(TaskState::Terminated)),
+        _ => (TaskOrder::Name, None),
+    };
+    // Prefixes of names have an index.
+    let is_beginning = order == TaskOrder::Name && !fields.has("within");
+    let (name, text) = match is_beginning {
+        true => (search.text, String::new()),
+        false => (String::new(), search.text),
+    };
+    v1::ListTasksRequest {
+        namespace: search
+            .namespace
+            .or_else(|| Some(fields.get("namespace").to_owned()).filter(|name| !name.is_empty())),
+        labels: search.labels,
+        states: state.into_iter().map(Into::into).collect(),
+        order: order.into(),
+        name,
+        text,
+        cursor: fields.get("cursor").to_owned(),
+        limit: ROWS_PER_PAGE,
+        ..v1::ListTasksRequest::default()
+    }
+}
+
+/// Returns the filter for the runs of a queue.
+pub(crate) fn runs_filter(namespace: &str, queue: &str) -> Fields {
+    Fields::default().with("queue", queue).with("q", &format!("namespace:{namespace}"))
+}
+
+/// Reads an instant: local time, RFC 3339, milliseconds since 1970, or how long ago.
+///
+/// # Errors
+/// It is none of these.
+pub(crate) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Result<Option<i64>, Problem> {
+    if text.is_empty() {
+        return Ok(None);
+    }
+    if let Ok(ms) = text.parse::<i64>() {
+        return Ok(Some(ms));
+    }
+    if let Ok(ago) = parse_duration(text) {
+        return Ok(Some(clock.now.saturating_sub(i64::try_from(ago).unwrap_or(i64::MAX))));
+    }
+    match sched_document::parse_instant(text, Some(&clock.zone)) {
+        Ok(at) => Ok(Some(at.as_millis())),
+        Err(problem) => Err(Problem::malformed(field, format!("{field}: {problem}; or how long ago, such as 24h"))),
+    }
+}
+
+/// Returns the call behind the filters of a link.
+pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
+    let search = Search::parse(fields.get("q"));
+
+    let states: &[RunState] = match fields.get("state") {
+        "failed" => &[RunState::Failed],
+        "lost" => &[RunState::Lost],
+        "running" => &[RunState::Running, RunState::Assigned],
+        "pending" => &[RunState::Pending],
+        "finished" => &[RunState::Finished],
+        "terminated" => &[RunState::Terminated],
+        _ => &[],
+    };
+    let task = fields.get("task");
+    let namespace = search.namespace.as_deref().unwrap_or_default();
+    let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
+    Ok(v1::ListRunsRequest {
+        // Runs in progress matter however old they are.
+        since_unix_ms: parse_instant("since", effective_since(fields), clock)?,
+        until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
+        task,
+        states: states.iter().map(|state| i32::from(*state)).collect(),
+        limit: PAGE_ITEMS_MAX,
+        cursor: fields.get("cursor").to_owned(),
+        labels: search.labels,
+        worker: search.worker,
+        queue: Some(fields.get("queue").to_owned()).filter(|queue| !queue.is_empty()),
+        namespace: search.namespace,
+        ..Default::default()
+    })
+}
+
+pub(crate) fn effective_since(fields: &Fields) -> &str {
+    let is_of_all = !fields.has("task") && !fields.has("queue");
+    match fields.get("since") {
+        "" if is_of_all && ["failed", "terminated"].contains(&fields.get("state")) => DEFAULT_SINCE,
+        since => since,
+    }
+}
+
+/// Returns what happened to a run, without numbers and ids that only this run has.
+pub(crate) fn normalized_reason(run: &v1::Run) -> String {
+    let line = match run.state() {
+        RunState::Failed => last_line_beside_reason(run),
+        _ => String::new(),
+    };
+    let parts = [run.reason.as_str(), &line].map(mask_variable_words);
+    parts.into_iter().filter(|part| !part.is_empty()).collect::<Vec<_>>().join(": ")
+}
+
+/// Replaces the words that differ between runs: those with digits, except for short numbers such as exit codes.
+fn mask_variable_words(text: &str) -> String {
+    let is_short = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
+    let general = |word: &str| {
+        let bare = word.trim_matches(|c: char| !c.is_alphanumeric());
+        match bare.contains(|c: char| c.is_ascii_digit()) && !is_short(bare) {
+            true => word.replace(bare, "…"),
+            false => word.to_owned(),
+        }
+    };
+    text.split_whitespace().map(general).collect::<Vec<_>>().join(" ")
+}
+
+/// Returns the name of a group in links and forms.
+pub(crate) fn group_hash(run: &v1::Run) -> String {
+    let text = format!("{} {}", run.state, normalized_reason(run));
+    format!("{:016x}", hash::stable_hash(text.as_bytes()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jiff::tz::TimeZone;
+
+    #[test]
+    fn search_splits_into_text_labels_namespace_and_worker() {
+        let search = Search::parse("  nightly  backup team=ops a= namespace:shop worker:w1 =x ");
+        let labels = [("team", "ops"), ("a", "")].map(|(label, value)| (label.to_owned(), value.to_owned()));
+        let expected = Search {
+            text: "nightly backup =x".to_owned(),
+            labels: labels.into(),
+            namespace: Some("shop".to_owned()),
+            worker: "w1".to_owned(),
+        };
+        assert_eq!(search, expected);
+        assert_eq!(Search::parse(""), Search::default());
+    }
+
+    #[test]
+    fn query_filters_map_to_list_tasks_request() {
+        let of = |query: &str| build_tasks_request(&Fields::parse(query.as_bytes()));
+        let plain = of("");
+        assert_eq!((plain.order(), plain.limit, plain.states.len()), (TaskOrder::Name, ROWS_PER_PAGE, 0));
+        let found = of("q=back+team%3Dops+namespace:shop&cursor=x");
+        assert_eq!((found.name.as_str(), found.text.as_str()), ("back", ""));
+        assert_eq!((found.labels["team"].as_str(), found.namespace.as_deref()), ("ops", Some("shop")));
+        assert_eq!(found.cursor, "x");
+        let within = of("q=back&within=1");
+        assert_eq!((within.name.as_str(), within.text.as_str()), ("", "back"));
+        let failing = of("q=back&show=failing");
+        assert_eq!((failing.order(), failing.text.as_str()), (TaskOrder::Failing, "back"));
+        assert_eq!(of("show=finished").states, [i32::from(TaskState::Finished)]);
+    }
+
+    #[test]
+    fn reasons_differing_only_in_numbers_and_ids_are_grouped() {
+        for (text, same) in [
+            ("exit code 1", "exit code 1"),
+            ("exit code 137", "exit code 137"),
+            ("could not connect to db-3:5432", "could not connect to …"),
+            ("(request 6f1c-22) timed out after 30001 ms", "(request …) timed out after … ms"),
+            ("", ""),
+        ] {
+            assert_eq!(mask_variable_words(text), same);
+        }
+        let run = |last_line: &str, state: RunState| v1::Run {
+            reason: "exit code 1".to_owned(),
+            last_line: last_line.to_owned(),
+            state: state.into(),
+            ..v1::Run::default()
+        };
+        let (one, two) = (run("no route to db-3", RunState::Failed), run("no route to db-4", RunState::Failed));
+        assert_eq!(normalized_reason(&one), "exit code 1: no route to …");
+        assert_eq!(group_hash(&one), group_hash(&two));
+        assert_ne!(group_hash(&one), group_hash(&run("no route to db-3", RunState::Terminated)));
+    }
+
+    #[test]
+    fn instant_parses_from_local_time_rfc3339_millis_or_age() {
+        let clock = ViewerClock {
+            zone: TimeZone::get("Europe/Zurich").unwrap(),
+            name: "Europe/Zurich".to_owned(),
+            now: 100_000_000,
+        };
+        let of = |text: &str| parse_instant("since", text, &clock).map_err(|problem| problem.status.as_u16());
+        assert_eq!(of(""), Ok(None));
+        assert_eq!(of("86400000"), Ok(Some(86_400_000)));
+        assert_eq!(of("1h"), Ok(Some(96_400_000)));
+        assert_eq!(of("1970-01-02 01:00"), Ok(Some(86_400_000)));
+        assert_eq!(of("1970-01-02T00:00:00Z"), Ok(Some(86_400_000)));
+        assert_eq!(of("yesterday"), Err(400));
+    }
+
+    #[test]
+    fn query_filters_map_to_list_runs_request() {
+        let clock = ViewerClock { zone: TimeZone::UTC, name: "UTC".to_owned(), now: 100_000_000 };
+        let of = |query: &str| build_runs_request(&Fields::parse(query.as_bytes()), &clock).unwrap();
+        assert!(of("").states.is_empty());
+        let plain = of("state=failed");
+        assert_eq!(plain.states, [i32::from(RunState::Failed)]);
+        assert_eq!(plain.since_unix_ms, Some(13_600_000));
+        assert_eq!(of("state=running").since_unix_ms, None);
+        assert_eq!(of("state=failed&task=42").since_unix_ms, None);
+        let found = of("state=all&q=team%3Dops+worker:w1&since=1000&until=2000");
+        assert!(found.states.is_empty() && found.labels.contains_key("team") && found.worker == "w1");
+        assert_eq!((found.since_unix_ms, found.until_unix_ms), (Some(1000), Some(2000)));
+    }
+}

@@ -1,0 +1,222 @@
+//! Sessions of browsers, and the proof that a form comes from the dashboard.
+//!
+//! A session is a personal token in a cookie that only the browser and the node see. It lives for 12 h. A logout revokes the token with one
+//! log entry, which ends the session on every node and in every browser that has the cookie. Short tokens that are renewed would add entries
+//! all the time, and would end later. A browser behind `schedcli ui` needs no session: the command sends its own token with each request.
+//!
+//! A form carries a random key and its HMAC under the caller's token. So a page of another site cannot make one, and a form that is sent twice
+//! is carried out once. The key is new in each page, which also keeps the compressed page from revealing anything.
+
+use super::fields::Fields;
+use crate::backend::Backend;
+use crate::problem::Problem;
+use axum::http::request::Parts;
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use data_encoding::HEXLOWER;
+use ring::hmac;
+use sched_core::hash;
+use sched_core::limits::SESSION_LIFETIME_MS;
+use sched_proto::v1::{CallerKey, FailureKind, RequestKey, request_key};
+use sched_trust::Token;
+
+/// The cookie with the token. The prefix ties it to this host and to TLS.
+const SESSION_COOKIE: &str = "__Host-sched";
+/// The same behind a proxy that removes a path. Browsers accept the other prefix only for a whole host.
+const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
+
+/// Returns the value of a cookie.
+pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    let values = headers.get_all(header::COOKIE).into_iter();
+    let mut pairs = values.filter_map(|value| value.to_str().ok()).flat_map(|value| value.split(';'));
+    pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
+}
+
+/// Returns the path under which the browser sees this node, with a slash at its end. It is the path of `--web-url` if the request has come
+/// to its host: then a reverse proxy has removed the path.
+pub(crate) fn base_path(node: &dyn Backend, request: &Parts) -> String {
+    let host = request_host(request);
+    let seen = Uri::try_from(node.public_url()).ok();
+    let seen = seen.filter(|seen| host.is_some() && seen.authority() == host.as_ref());
+    let path = seen.as_ref().map_or("", Uri::path);
+    format!("{}/", path.trim_end_matches('/'))
+}
+
+/// Returns the host and port that a request names.
+pub(crate) fn request_host(request: &Parts) -> Option<Authority> {
+    let host = || Authority::try_from(request.headers.get(header::HOST)?.as_bytes()).ok();
+    request.uri.authority().cloned().or_else(host)
+}
+
+/// Adds a new session to a response.
+pub(crate) fn with_session(response: Response, root: &str, token: &Token) -> Response {
+    with_cookie(response, secret_cookie(session_cookie_name(root), root, &token.to_text(), SESSION_LIFETIME_MS / 1000))
+}
+
+/// Returns a cookie that holds a secret. Its path keeps it from other programs on the same host. It is `SameSite=Lax`, because with
+/// `Strict` a browser would not send it when it comes back from an identity provider.
+pub(crate) fn secret_cookie(name: &str, root: &str, token: &str, lifetime_s: u64) -> String {
+    format!("{name}={token}; Path={root}; Max-Age={lifetime_s}; Secure; HttpOnly; SameSite=Lax")
+}
+
+pub(crate) fn session_cookie_name(root: &str) -> &'static str {
+    if root == "/" { SESSION_COOKIE } else { SUBPATH_SESSION_COOKIE }
+}
+
+/// Turns the session of a request into its authorization. Returns whether it has one, and no other authorization.
+pub(crate) fn set_authorization_from_cookie(request: &mut Parts, root: &str) -> bool {
+    let token = cookie(&request.headers, session_cookie_name(root)).map(str::to_owned);
+    !request.headers.contains_key(header::AUTHORIZATION) && token.is_some_and(|token| set_bearer_token(request, &token))
+}
+
+/// Sets the `Authorization` header. Returns false if the token is not valid in a header.
+pub(crate) fn set_bearer_token(request: &mut Parts, token: &str) -> bool {
+    let Ok(mut value) = HeaderValue::try_from(format!("Bearer {token}")) else {
+        return false;
+    };
+    value.set_sensitive(true);
+    request.headers.insert(header::AUTHORIZATION, value);
+    true
+}
+
+/// The form key of one page.
+#[derive(Clone, Debug)]
+pub(crate) struct CsrfToken {
+    pub(crate) key: String,
+    pub(crate) proof: String,
+}
+
+fn form_signing_key(headers: &HeaderMap) -> hmac::Key {
+    let token = headers.get(header::AUTHORIZATION).map_or(&[][..], HeaderValue::as_bytes);
+    hmac::Key::new(hmac::HMAC_SHA256, token)
+}
+
+impl CsrfToken {
+    /// Returns a new key for a caller.
+    pub(crate) fn new(headers: &HeaderMap) -> Self {
+        let key = HEXLOWER.encode(&rand::random::<[u8; 12]>());
+        let proof = hmac::sign(&form_signing_key(headers), key.as_bytes());
+        let proof = HEXLOWER.encode(proof.as_ref());
+        Self { key, proof }
+    }
+
+    /// Returns the key of a form.
+    ///
+    /// # Errors
+    /// The form was not made for this caller.
+    pub(crate) fn from_form(headers: &HeaderMap, form: &Fields) -> Result<Self, Problem> {
+        let (key, proof) = (form.get("key"), form.get("proof"));
+        let bytes = HEXLOWER.decode(proof.as_bytes()).unwrap_or_default();
+        if key.is_empty() || hmac::verify(&form_signing_key(headers), key.as_bytes(), &bytes).is_err() {
+            let problem = "the form was made for another login; reload the page and try again";
+            return Err(Problem::new(FailureKind::Denied, problem));
+        }
+        Ok(Self { key: key.to_owned(), proof: proof.to_owned() })
+    }
+
+    /// Returns the request key of one step. The same step of the same form is carried out once.
+    pub(crate) fn step_request_key(&self, step: &str) -> Option<RequestKey> {
+        to_request_key(format!("form-{}-{:016x}", self.key, hash::stable_hash(step.as_bytes())))
+    }
+}
+
+pub(crate) fn to_request_key(key: String) -> Option<RequestKey> {
+    let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key });
+    Some(RequestKey { key: Some(key) })
+}
+
+/// Returns the page that a login leads to. It is always a page of the dashboard, whatever the link says.
+pub(crate) fn safe_redirect_target(to: &str) -> &str {
+    // Browsers drop tabs and line breaks, and read `%2e` as a dot.
+    let path = to.split(['?', '#']).next().unwrap_or_default().to_ascii_lowercase().replace("%2e", ".");
+    let stays_below = !path.split('/').any(|segment| segment.trim_end() == "..");
+    let is_page = to.starts_with("ui/")
+        && stays_below
+        && !to.contains("//")
+        && !to.contains(|c: char| c == '\\' || c.is_control());
+    if is_page { to } else { "ui/now" }
+}
+
+/// Returns the way to the login page, for a request without a valid login.
+pub(crate) fn login_link(page: &Uri, up: &str) -> String {
+    let path = page.path_and_query().map_or("", |path| path.as_str());
+    let to = Fields::default().with("to", path.trim_start_matches('/'));
+    to.to_url(&format!("{up}../login"))
+}
+
+/// Adds a cookie to a response.
+pub(crate) fn with_cookie(mut response: Response, cookie: String) -> Response {
+    if let Ok(cookie) = HeaderValue::try_from(cookie) {
+        response.headers_mut().append(header::SET_COOKIE, cookie);
+    }
+    response
+}
+
+/// Redirects the browser to another page. The target is relative, so that it works behind any path prefix.
+pub(crate) fn redirect(to: &str) -> Response {
+    match HeaderValue::try_from(to) {
+        Ok(to) => (StatusCode::SEE_OTHER, [(header::LOCATION, to)]).into_response(),
+        Err(_) => StatusCode::BAD_REQUEST.into_response(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn headers(pairs: &[(&'static str, &str)]) -> HeaderMap {
+        let pair = |(name, value): &(&'static str, &str)| {
+            let name = axum::http::HeaderName::from_static(name);
+            (name, HeaderValue::from_str(value).unwrap())
+        };
+        HeaderMap::from_iter(pairs.iter().map(pair))
+    }
+
+    #[test]
+    fn cookies_are_found_by_their_whole_name() {
+        let headers = headers(&[("cookie", "a=1; __Host-sched=x_y; __Host-sched-b=2")]);
+        assert_eq!(cookie(&headers, SESSION_COOKIE), Some("x_y"));
+        assert_eq!(cookie(&headers, "a"), Some("1"));
+        assert_eq!(cookie(&headers, "sched"), None);
+    }
+
+    #[test]
+    fn csrf_token_is_valid_only_for_its_session() {
+        let ann = headers(&[("authorization", "Bearer ann")]);
+        let made = CsrfToken::new(&ann);
+        let form = Fields::default().with("key", &made.key).with("proof", &made.proof);
+        let read = CsrfToken::from_form(&ann, &form).unwrap();
+        assert_eq!(read.step_request_key("retry 1:2"), made.step_request_key("retry 1:2"));
+        assert_ne!(made.step_request_key("retry 1:2"), made.step_request_key("retry 1:3"));
+        let bob = headers(&[("authorization", "Bearer bob")]);
+        for (headers, form) in [
+            (&bob, form.clone()),
+            (&ann, form.with("key", "other")),
+            (&ann, form.with("proof", "")),
+            (&ann, form.with("proof", "zz")),
+            (&ann, Fields::default()),
+        ] {
+            assert_eq!(CsrfToken::from_form(headers, &form).unwrap_err().status, StatusCode::FORBIDDEN);
+        }
+    }
+
+    #[test]
+    fn a_login_leads_to_a_page_of_the_dashboard() {
+        assert_eq!(safe_redirect_target("ui/runs/42:1?from=7"), "ui/runs/42:1?from=7");
+        for foreign in [
+            "",
+            "//example.org",
+            "https://example.org",
+            "ui//example.org",
+            "/ui/now",
+            "ui/\\x",
+            "ui/\r\nx",
+            "ui/../../x",
+            "ui/.%2E/x",
+            "ui/.\t./x",
+        ] {
+            assert_eq!(safe_redirect_target(foreign), "ui/now", "{foreign}");
+        }
+    }
+}

@@ -1,0 +1,98 @@
+//! Sorting of lists by a column. Only one reply of the node is sorted, so the cost does not grow with the number of tasks.
+
+use super::fields::Fields;
+use super::format::{Html, link};
+
+/// Rows of a page.
+pub(crate) const ROWS_PER_PAGE: u32 = 50;
+
+/// Returns a link that continues a list at `cursor`, or nothing at the end of the list.
+pub(crate) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) -> Html {
+    Html(if cursor.is_empty() { String::new() } else { link(&query.with("cursor", cursor).to_url(path), text) })
+}
+
+/// The order and the page that a link asks for: `sort=-last&skip=50`.
+pub(crate) struct Sorting {
+    path: &'static str,
+    query: Fields,
+    /// Empty for the order of the node.
+    pub(crate) column: String,
+    is_descending: bool,
+}
+
+impl Sorting {
+    pub(crate) fn new(path: &'static str, query: &Fields) -> Self {
+        let sort = query.get("sort");
+        Self {
+            path,
+            query: query.clone(),
+            column: sort.trim_start_matches('-').to_owned(),
+            is_descending: sort.starts_with('-'),
+        }
+    }
+
+    /// Returns the head of a column as HTML. `first` is the order after the first click; the next one reverses it.
+    pub(crate) fn head(&self, first: &str, label: &str) -> Html {
+        let column = first.trim_start_matches('-');
+        let (state, next) = match (self.column == column, self.is_descending) {
+            (false, _) => ("none", first.to_owned()),
+            (true, false) => ("ascending", format!("-{column}")),
+            (true, true) => ("descending", column.to_owned()),
+        };
+        let query = self.query.with("sort", &next).with("skip", "").with("cursor", "");
+        Html(format!("<th aria-sort=\"{state}\">{}</th>", link(&query.to_url(self.path), label)))
+    }
+
+    /// Returns the URL of the first, unsorted page of the list, with another value for one filter.
+    pub(crate) fn tab_url(&self, field: &str, value: &str) -> String {
+        let first_page = self.query.with("cursor", "").with("skip", "").with("reason", "").with("sort", "");
+        first_page.with(field, value).to_url(self.path)
+    }
+
+    /// Sorts items. Those without a value come last in both directions.
+    pub(crate) fn sort<T, K: Ord>(&self, items: &mut [T], key: impl Fn(&T) -> Option<K>) {
+        items.sort_by(|a, b| match (key(a), key(b)) {
+            (Some(a), Some(b)) if self.is_descending => b.cmp(&a),
+            (Some(a), Some(b)) => a.cmp(&b),
+            (a, b) => a.is_none().cmp(&b.is_none()),
+        });
+    }
+
+    /// Returns the items of this page, and links to the pages around it as HTML. `cursor` leads to the node's next reply.
+    pub(crate) fn page<'a, T>(&self, items: &'a [T], cursor: &str) -> (&'a [T], Html) {
+        let rows = ROWS_PER_PAGE as usize;
+        let first = self.query.get("skip").parse().unwrap_or(0).min(items.len());
+        let end = items.len().min(first + rows);
+        let at = |skip: usize| self.query.with("skip", &skip.to_string()).to_url(self.path);
+        let mut links = String::new();
+        if first > 0 {
+            links += &link(&at(first.saturating_sub(rows)), "Previous page");
+        }
+        if end < items.len() {
+            links += &link(&at(end), "Next page");
+        } else {
+            // The node may have looked at many and found few.
+            let name = if items.len() < rows { "Continue the search" } else { "Next page" };
+            links += &cursor_link(&self.query.with("skip", ""), self.path, cursor, name).0;
+        }
+        (&items[first..end], Html(links))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn items_are_sorted_across_pages_and_missing_values_come_last() {
+        let mut items: Vec<Option<u32>> = [None].into_iter().chain((0..52).map(Some)).collect();
+        let mut page = |query: &str| {
+            let sorting = Sorting::new("tasks", &Fields::parse(query.as_bytes()));
+            sorting.sort(&mut items, |item| *item);
+            sorting.page(&items, "").0.to_vec()
+        };
+        assert_eq!(page("sort=-last&skip=50"), [Some(1), Some(0), None]);
+        assert_eq!(page("sort=last&skip=50"), [Some(50), Some(51), None]);
+        assert_eq!(page("skip=18446744073709551615"), []);
+    }
+}

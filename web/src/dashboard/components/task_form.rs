@@ -1,0 +1,202 @@
+//! The fields of the task form, as a view of a task document.
+//!
+//! Only a field whose text was changed is written. So the document keeps all that the form does not show, or shows in simpler words.
+
+use super::fields::Fields;
+use super::format::normalize_line_ends;
+use super::{param_rows, schedule_words};
+use crate::problem::Problem;
+use sched_core::Rejection;
+use sched_document::{ACTION_FIELDS, Document, field, fields, name, yaml};
+use sched_proto::show::{decode_task_spec, shell_quote};
+use sched_proto::v1;
+
+const SHELL: [&str; 2] = ["/bin/sh", "-c"];
+const POLICY_REQUIRE: &str = "policy.require";
+const POLICY_NOTIFY: &str = "policy.notify";
+
+/// Each field of the form, with the part of a document that it shows. The first that fits an error gets it.
+const PLACES: [(&str, &str); 10] = [
+    ("name", name::NAME),
+    ("namespace", name::NAMESPACE),
+    ("description", name::DESCRIPTION),
+    ("command", "action"),
+    ("zone", name::SCHEDULE_TZ),
+    ("schedule", "schedule"),
+    ("worker", POLICY_REQUIRE),
+    ("tries", "policy.tries"),
+    ("limit", "policy.time_limit"),
+    ("channel", POLICY_NOTIFY),
+];
+
+/// Returns the field of the form that shows a place of a document.
+pub(crate) fn field_at(place: &str) -> Option<&'static str> {
+    let contains =
+        |part: &str| place.strip_prefix(part).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
+    PLACES.into_iter().find(|(_, part)| contains(part)).map(|(input, _)| input)
+}
+
+/// Whether the action is a command that the form can change, or there is none yet.
+pub(crate) fn has_plain_command(document: &Document) -> bool {
+    ACTION_FIELDS.iter().all(|kind| *kind == name::ACTION_COMMAND || !document.has(kind))
+}
+
+/// Returns the texts of the form. A schedule that cannot have a zone is shown with `zone`, for the one that may replace it.
+pub(crate) fn read(document: &Document, zone: &str) -> Fields {
+    PLACES.into_iter().fold(param_rows::read(document, Fields::default()), |form, (input, place)| {
+        let text = match input {
+            "command" => format_command(document.list(name::ACTION_COMMAND)),
+            "schedule" => schedule_words::format(document).unwrap_or_default(),
+            "zone" => document.text(place).unwrap_or(if takes_zone(document) { "UTC" } else { zone }).to_owned(),
+            "channel" => document.list(place).iter().find(|rule| is_channel(rule)).cloned().unwrap_or_default(),
+            _ => document.list(place).join(", "),
+        };
+        form.with(input, &text)
+    })
+}
+
+/// Writes the changed fields of a form into the document from which it was [`read`].
+///
+/// # Errors
+/// The words of the schedule are not understood, or a parameter is declared twice.
+pub(crate) fn write(document: &mut Document, form: &Fields, zone: &str) -> Result<(), Rejection> {
+    let shown = read(document, zone);
+    let items = |text: &str| Vec::from_iter((!text.is_empty()).then(|| text.to_owned()));
+    for (input, place) in PLACES {
+        let text = normalize_line_ends(form.get(input));
+        if form.get_all(input).next().is_none() || text == normalize_line_ends(shown.get(input)) {
+            continue;
+        }
+        match input {
+            "command" => set(document, name::ACTION_COMMAND, parse_command(&text)),
+            "zone" if !takes_zone(document) => {}
+            "schedule" => {
+                write_schedule(document, &text)?;
+                if takes_zone(document) {
+                    set(document, name::SCHEDULE_TZ, items(form.get("zone")));
+                }
+            }
+            "worker" => set(document, place, text.split(',').flat_map(|label| items(label.trim())).collect()),
+            "channel" => {
+                let others = document.list(place).iter().filter(|rule| **rule != shown.get(input) && **rule != text);
+                let rules = items(&text).into_iter().chain(others.cloned()).collect();
+                set(document, place, rules);
+            }
+            _ => set(document, place, items(&text)),
+        }
+    }
+    param_rows::write(document, form)
+}
+
+pub(crate) fn set(document: &mut Document, place: &str, items: Vec<String>) {
+    if let Some(field) = field(place) {
+        document.set(field, items);
+    }
+}
+
+/// Whether a rule is only the name of a channel. Others have an event or an address.
+fn is_channel(rule: &str) -> bool {
+    !rule.contains(['=', ':'])
+}
+
+fn takes_zone(document: &Document) -> bool {
+    field(name::SCHEDULE_TZ).is_some_and(|zone| zone.with.iter().any(|form| document.has(form)))
+}
+
+/// Replaces the schedule, and keeps the options that fit the new one.
+fn write_schedule(document: &mut Document, words: &str) -> Result<(), Rejection> {
+    let Some((form, value)) = schedule_words::parse(words) else {
+        let expected = "\"every day at 03:00\", \"every 15 minutes\", \"on request\" or a cron expression";
+        return Err(Rejection::invalid(
+            "schedule",
+            format!("{words:.80?} is not understood; expected for example {expected}"),
+        ));
+    };
+    for field in fields().iter().filter(|field| field.name.starts_with("schedule.") && !field.with.contains(&form)) {
+        document.set(field, Vec::new());
+    }
+    set(document, form, vec![value]);
+    Ok(())
+}
+
+/// Returns the script of a command that only starts a shell for it.
+pub(crate) fn shell_script(words: &[String]) -> Option<&str> {
+    let (script, shell) = words.split_last()?;
+    (shell == SHELL).then_some(script)
+}
+
+/// Quotes an argument, unless it stands for a parameter.
+fn quote(word: &str) -> String {
+    match word.strip_prefix("{param:").and_then(|rest| rest.strip_suffix('}')) {
+        Some(name) if shell_quote(name) == name => word.to_owned(),
+        _ => shell_quote(word),
+    }
+}
+
+/// Returns a command as a shell takes it.
+fn format_command(words: &[String]) -> String {
+    let quoted = || words.iter().map(|word| quote(word)).collect::<Vec<_>>().join(" ");
+    shell_script(words).map_or_else(quoted, str::to_owned)
+}
+
+/// Returns the words that run a line. A path with plain arguments gets no shell, because a namespace may allow only some programs.
+fn parse_command(line: &str) -> Vec<String> {
+    if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word)) {
+        return line.split_whitespace().map(str::to_owned).collect();
+    }
+    SHELL.into_iter().chain([line]).map(str::to_owned).collect()
+}
+
+/// Returns the document that describes a task.
+pub(crate) fn to_document(task: &v1::Task) -> Result<Document, Problem> {
+    let unknown = || Problem::new(v1::FailureKind::Unsupported, "This release does not know this form of task.");
+    Ok(Document::from_spec(&decode_task_spec(task).ok_or_else(unknown)?))
+}
+
+pub(crate) fn to_yaml(document: &Document) -> Result<String, Problem> {
+    yaml::to_string(document).map_err(|error| Problem::new(v1::FailureKind::Unsupported, error.to_string()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TASK: &str = "
+name: dump
+labels: {team: ops}
+params: {DAY: {default: '', pattern: '[0-9]*'}, SHOP: {choices: ['a,b', c]}}
+description: \"two\\nlines\\n\"
+schedule: {cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m}
+action: {command: [pg_dump, a b], env: {PASSWORD: {secret: db}}}
+policy: {tries: 3, overlap: skip, require: {disk: large}, notify: [ops, end=audit]}";
+
+    fn document(yaml: &str) -> Document {
+        sched_document::read("task.yaml", yaml).unwrap().remove(0)
+    }
+
+    #[test]
+    fn a_changed_field_changes_nothing_else() {
+        for (input, text, old, new) in [
+            ("description", "two\r\nlines", "", ""),
+            ("tries", " ", "tries: 3,", ""),
+            ("command", "ls | wc", "[pg_dump, a b]", "[/bin/sh, -c, ls | wc]"),
+            ("command", "/bin/ls -l", "[pg_dump, a b]", "[/bin/ls, -l]"),
+            ("command", "/bin/ls *", "[pg_dump, a b]", "[/bin/sh, -c, /bin/ls *]"),
+            ("schedule", "every hour", "cron: 30 2 * * *", "every: 1h"),
+            ("schedule", "on request", "cron: 30 2 * * *, tz: Asia/Tokyo, jitter: 5m", "manual: true"),
+            ("command", "/bin/ls {param:DAY}", "[pg_dump, a b]", "[/bin/ls, '{param:DAY}']"),
+            ("param-1-name", "DATE", "DAY", "DATE"),
+            ("param-1-default", "7", "default: ''", "default: '7'"),
+            ("param-2-name", " ", ", SHOP: {choices: ['a,b', c]}", ""),
+            ("zone", "Europe/Oslo", "Asia/Tokyo", "Europe/Oslo"),
+            ("worker", "a=b, c=d", "disk: large", "a: b, c: d"),
+            ("channel", "shop", "[ops,", "[shop,"),
+            ("channel", " ", "[ops,", "["),
+        ] {
+            let mut changed = document(TASK);
+            let form = read(&changed, "UTC").with(input, text);
+            write(&mut changed, &form, "UTC").unwrap();
+            assert_eq!(changed, document(&TASK.replace(old, new)), "{input}: {text}");
+        }
+    }
+}

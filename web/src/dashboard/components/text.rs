@@ -1,0 +1,240 @@
+//! The output of runs as HTML: each line with its number, which is a link, its time, and the terminal's colours as classes. All else is plain text.
+
+use super::format::{ViewerClock, escape, normalize_line_ends};
+use sched_core::text::{is_safe_to_display, parse_escape_sequence};
+use sched_proto::v1::LogsChunk;
+use std::fmt::Write as _;
+
+/// A line of output, or the part of it that is in one chunk.
+#[derive(Debug)]
+pub(crate) struct Line {
+    pub(crate) offset: u64,
+    /// From 1; 0 if unknown.
+    pub(crate) number: u64,
+    pub(crate) unix_ms: Option<i64>,
+    pub(crate) text: Vec<u8>,
+}
+
+impl Line {
+    pub(crate) fn end_offset(&self) -> u64 {
+        self.offset.saturating_add(self.text.len() as u64)
+    }
+
+    pub(crate) fn is_complete(&self) -> bool {
+        self.text.ends_with(b"\n")
+    }
+}
+
+/// Splits a chunk into lines.
+pub(crate) fn split_lines(chunk: &LogsChunk) -> impl Iterator<Item = Line> {
+    let mut offset = chunk.offset;
+    chunk.data.split_inclusive(|byte| *byte == b'\n').zip(0..).map(move |(text, index)| {
+        let earlier = &chunk.times[..chunk.times.partition_point(|time| time.offset <= offset)];
+        let line = Line {
+            offset,
+            number: if chunk.line == 0 { 0 } else { chunk.line.saturating_add(index) },
+            unix_ms: earlier.last().and_then(|time| time.unix_ms),
+            text: text.to_vec(),
+        };
+        offset = line.end_offset();
+        line
+    })
+}
+
+/// Turns output into HTML, line by line.
+#[derive(Default, Debug)]
+pub(crate) struct AnsiRenderer {
+    /// The attempt that links name.
+    attempt: u32,
+    /// Text to highlight, with ASCII letters in lower case.
+    wanted: String,
+    /// Foreground colour, 0 to 7.
+    colour: Option<u8>,
+    is_bold: bool,
+    /// The last piece ended within a line.
+    pub(crate) is_within: bool,
+}
+
+impl AnsiRenderer {
+    pub(crate) fn new(attempt: u32, wanted: &str) -> Self {
+        Self { attempt, wanted: wanted.to_ascii_lowercase(), ..Self::default() }
+    }
+
+    /// Appends a line. Its time is an attribute, so that a copy of the text is without it.
+    pub(crate) fn render(&mut self, line: &Line, clock: &ViewerClock, html: &mut String) {
+        if !self.is_within {
+            let (at, attempt) = (line.offset, self.attempt);
+            let _ = write!(html, "<a id=\"o{at}\" href=\"?attempt={attempt}&amp;at={at}#o{at}\" tabindex=\"-1\"");
+            if let Some(time) = line.unix_ms {
+                let _ = write!(html, " data-at=\"{}\"", clock.format_with(time, "%H:%M:%S"));
+            }
+            let _ = match line.number {
+                0 => write!(html, ">#</a>"),
+                number => write!(html, ">{number}</a>"),
+            };
+        }
+        self.render_line(&line.text, html);
+        self.is_within = !line.is_complete();
+    }
+
+    /// Escapes a text, and marks the wanted parts.
+    fn highlight(&self, text: &str) -> String {
+        let (mut html, mut done) = (String::new(), 0);
+        if !self.wanted.is_empty() {
+            for (at, found) in text.to_ascii_lowercase().match_indices(&self.wanted) {
+                let end = at + found.len();
+                let _ = write!(html, "{}<mark>{}</mark>", escape(&text[done..at]), escape(&text[at..end]));
+                done = end;
+            }
+        }
+        html + &escape(&text[done..])
+    }
+
+    fn render_line(&mut self, line: &[u8], html: &mut String) {
+        let mut rest = line;
+        while !rest.is_empty() {
+            let text = rest.iter().position(|byte| *byte == 0x1b).unwrap_or(rest.len());
+            self.render_text(&rest[..text], html);
+            rest = &rest[text..];
+            if let Some((sequence, length)) = parse_escape_sequence(rest) {
+                self.apply_style_sequence(sequence);
+                rest = &rest[length..];
+            } else if let Some(after) = rest.get(1..) {
+                // An escape character alone, or the end of the text.
+                rest = after;
+            }
+        }
+    }
+
+    fn render_text(&self, text: &[u8], html: &mut String) {
+        if text.is_empty() {
+            return;
+        }
+        // Programs that draw a progress bar return to the beginning of the line.
+        let text = normalize_line_ends(&String::from_utf8_lossy(text));
+        let shown = |c: char| {
+            if c == '\n' || c == '\t' || is_safe_to_display(c) { c } else { '\u{fffd}' }
+        };
+        let text = self.highlight(&text.chars().map(shown).collect::<String>());
+        let colour = self.colour.map(|colour| format!("<span class=\"c{colour}\">"));
+        let bold = if self.is_bold { ("<b>", "</b>") } else { ("", "") };
+        let end = if colour.is_some() { "</span>" } else { "" };
+        let _ = write!(html, "{}{}{text}{}{end}", colour.unwrap_or_default(), bold.0, bold.1);
+    }
+
+    /// Applies colour and weight from `ESC [ … m`. Other sequences move the cursor or clear the screen.
+    fn apply_style_sequence(&mut self, sequence: &[u8]) {
+        let Some(codes) = sequence.strip_prefix(b"[").and_then(|codes| codes.strip_suffix(b"m")) else {
+            return;
+        };
+        for code in codes.split(|byte| *byte == b';' || *byte == b':') {
+            let code = std::str::from_utf8(code).unwrap_or_default();
+            match code.parse::<u8>().unwrap_or(0) {
+                0 => {
+                    self.colour = None;
+                    self.is_bold = false;
+                }
+                1 => self.is_bold = true,
+                22 => self.is_bold = false,
+                code @ (30..=37 | 90..=97) => self.colour = Some(code % 10),
+                39 => self.colour = None,
+                // A colour by number: the rest of the sequence says which.
+                38 | 48 => return,
+                _ => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn render(painter: &mut AnsiRenderer, data: &[u8], offset: u64, line: u64) -> String {
+        let clock = ViewerClock { zone: jiff::tz::TimeZone::UTC, name: "UTC".to_owned(), now: 0 };
+        let times = vec![sched_proto::v1::OutputTime { offset: 104, unix_ms: Some(61_000) }];
+        let chunk = LogsChunk { offset, line, times, data: data.to_vec().into(), ..LogsChunk::default() };
+        let mut html = String::new();
+        split_lines(&chunk).for_each(|line| painter.render(&line, &clock, &mut html));
+        html
+    }
+
+    fn render_without_anchor(text: &str) -> String {
+        let html = render(&mut AnsiRenderer::default(), text.as_bytes(), 0, 1);
+        let end = html.find("</a>").map_or(0, |end| end + 4);
+        html[end..].to_owned()
+    }
+
+    #[test]
+    fn output_cannot_become_markup() {
+        for (text, html) in [
+            ("<script>alert(1)</script>", "&lt;script&gt;alert(1)&lt;/script&gt;"),
+            ("\x1b[31mred\x1b[0m plain", "<span class=\"c1\">red</span> plain"),
+            ("\x1b[1;92mok\x1b[22m!", "<span class=\"c2\"><b>ok</b></span><span class=\"c2\">!</span>"),
+            ("\x1b[38;5;196mx", "x"),
+            ("\x1b[2J\x1b[Hx", "x"),
+            ("\x1b]0;title\x07x", "x"),
+            ("\x1b]8;;javascript:alert(1)\x1b\\link", "link"),
+            ("a\x1b", "a"),
+            ("\x1b[", "["),
+            ("\x1b[31", "[31"),
+            ("10 %\r20 %\r\n", "10 %\n20 %\n"),
+            ("\u{202e}\x07\0", "\u{fffd}\u{fffd}\u{fffd}"),
+        ] {
+            assert_eq!(render_without_anchor(text), html, "{text:?}");
+        }
+        let long = format!("\x1b[{}m", "1;".repeat(100));
+        assert!(render_without_anchor(&long).starts_with("[1;1;"));
+        assert_eq!(render_without_anchor("\u{1b}ä"), "\u{fffd}", "half a character");
+    }
+
+    #[test]
+    fn each_line_gets_its_number_and_its_time() {
+        let mut painter = AnsiRenderer::new(2, "ON");
+        let first = render(&mut painter, b"One\n\x1b[34mtw", 100, 7);
+        let link = |at: u64| format!("<a id=\"o{at}\" href=\"?attempt=2&amp;at={at}#o{at}\" tabindex=\"-1\"");
+        let (blue, time) = ("<span class=\"c4\">", "data-at=\"00:01:01\"");
+        assert_eq!(first, format!("{}>7</a><mark>On</mark>e\n{} {time}>8</a>{blue}tw</span>", link(100), link(104)));
+        let second = render(&mut painter, b"o\nthree", 111, 8);
+        assert_eq!(second, format!("{blue}o\n</span>{} {time}>9</a>{blue}three</span>", link(113)));
+    }
+
+    #[test]
+    fn any_bytes_become_harmless_markup() {
+        let pieces: [&[u8]; 14] = [
+            b"\x1b",
+            b"[",
+            b"]",
+            b"m",
+            b";",
+            b"31",
+            b"1",
+            b"<b onclick=x>",
+            b"&",
+            b"\r",
+            b"\n",
+            b"\xc3",
+            b"\x07",
+            b"a",
+        ];
+        let tags = ["<a id=\"o", "</a>", "<span class=\"c", "</span>", "<b>", "</b>", "<mark>", "</mark>"];
+        let mut random = 1_u64;
+        for _ in 0..20_000 {
+            let mut painter = AnsiRenderer::new(1, "<B");
+            let mut offset = 0;
+            for _ in 0..3 {
+                let mut output = Vec::new();
+                for _ in 0..12 {
+                    random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
+                    output.extend_from_slice(pieces[(random >> 33) as usize % pieces.len()]);
+                }
+                let html = render(&mut painter, &output, offset, 1);
+                offset += output.len() as u64;
+                for (at, _) in html.match_indices('<') {
+                    let is_own = tags.iter().any(|tag| html[at..].starts_with(tag));
+                    assert!(is_own, "{output:?}: {html}");
+                }
+            }
+        }
+    }
+}

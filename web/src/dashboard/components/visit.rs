@@ -1,0 +1,268 @@
+//! A request to the dashboard: its caller, filters and time zone.
+
+use super::assets::{self, HTML_CONTENT_TYPE, respond};
+use super::fields::Fields;
+use super::format::{ViewerClock, escape, format_duration};
+use super::renders::{PageCache, PageContent, render_template};
+use super::session::{self, CsrfToken, redirect, with_cookie};
+use crate::backend::{Backend, InProcessTransport};
+use crate::problem::Problem;
+use askama::Template;
+use axum::body::{Body, to_bytes};
+use axum::http::header;
+use axum::http::request::Parts;
+use axum::response::Response;
+use jiff::tz::TimeZone;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_proto::metadata::{UNCONFIRMED_READ, set_local_read};
+use sched_proto::rpc::{Stub, UnaryRpc};
+use sched_proto::v1::StatusRequest;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tonic::metadata::MetadataValue;
+
+/// Largest form: a task document with its files.
+const FORM_BYTES_MAX: usize = 1024 * 1024;
+/// How long a page waits for a quorum. After that, it shows what this node knows.
+const QUORUM_TIMEOUT: Duration = Duration::from_millis(300);
+/// Cookie with the viewer's time zone. The script sets it, too.
+pub(crate) const ZONE_COOKIE: &str = "sched-zone";
+/// Cookie with the message that the next page shows.
+const MESSAGE_COOKIE: &str = "sched-message";
+/// Folder of all pages.
+const UI_PATH_PREFIX: &str = "/ui/";
+/// Placeholder in templates for the hidden fields of a form. Escaped texts cannot contain it.
+const FORM_FIELDS_PLACEHOLDER: &str = "<!--form-->";
+
+/// A request to the dashboard.
+pub(crate) struct PageRequest {
+    pub(crate) ui: DashboardState,
+    pub(crate) parts: Parts,
+    pub(crate) access: Access,
+    pub(crate) query: Fields,
+    pub(crate) clock: ViewerClock,
+    /// Relative path from the page to the folder of all pages: empty, or `../`.
+    pub(crate) up: String,
+    /// A quorum has confirmed this node's tables. Otherwise the page shows what they have.
+    pub(crate) is_confirmed: bool,
+    /// The path under which the browser sees this node.
+    root: String,
+    /// The browser has logged in. Otherwise it is behind `schedcli ui`.
+    is_session: bool,
+}
+
+/// Reads a form.
+pub(crate) async fn read_form(body: Body) -> Result<Fields, Problem> {
+    let bytes = to_bytes(body, FORM_BYTES_MAX).await;
+    let bytes = bytes.map_err(|error| Problem::malformed("form", format!("the form did not arrive: {error}")))?;
+    Ok(Fields::parse(&bytes))
+}
+
+/// The pages in the navigation: name, and the strokes of its icon on a grid of 16 by 16. The path is the name in lower case.
+const TABS: [(&str, &str); 8] = [
+    ("Now", "M1 8h3l2.5-6 3 12L12 8h3"),
+    ("Tasks", "M2 3.5h12V14H2zM2 7h12M5 1.5v3M11 1.5v3"),
+    ("Runs", "M4 2l9 6-9 6z"),
+    ("Queues", "M2 3v10M5.5 3v10M9 8h6M12.5 5.5L15 8l-2.5 2.5"),
+    ("Timeline", "M2 3h6M5 8h9M3 13h7"),
+    ("Workers", "M2 2h12v5H2zM2 9h12v5H2zM5 4.5h1M5 11.5h1"),
+    ("Channels", "M2 12h12l-2-3V6a4 4 0 0 0-8 0v3zM7 14.5h2"),
+    ("Cluster", "M8 1l6 3.5v7L8 15l-6-3.5v-7zM2 4.5L8 8l6-3.5M8 8v7"),
+];
+
+#[derive(Template)]
+#[template(path = "layout.html")]
+struct Layout<'a> {
+    visit: &'a PageRequest,
+    up: &'a str,
+    version: &'a str,
+    current_tab: &'a str,
+    /// Class and message of each note above the content. Empty messages are not shown.
+    notes: [(&'a str, &'a str); 3],
+    content: &'a PageContent,
+}
+
+impl PageRequest {
+    /// Brings this node's tables up to date, so that a session that has ended elsewhere is refused here. Then authenticates the caller of a
+    /// request, and reads its parameters.
+    ///
+    /// # Errors
+    /// The caller has no valid token.
+    pub(crate) async fn authenticate(ui: DashboardState, mut parts: Parts) -> Result<Self, Problem> {
+        let is_confirmed = confirm_quorum(&*ui.node).await;
+        let root = session::base_path(&*ui.node, &parts);
+        let is_session = session::set_authorization_from_cookie(&mut parts, &root);
+        let access = ui.node.authenticate(&parts, &[]).await?;
+        let query = Fields::from_query(&parts.uri);
+        let (zone, name) = viewer_zone(&ui, &parts, &query);
+        let now = ui.node.now().as_millis();
+        Ok(Self {
+            up: relative_path_to_ui_root(parts.uri.path()),
+            clock: ViewerClock { zone, name, now },
+            ui,
+            parts,
+            access,
+            query,
+            is_confirmed,
+            root,
+            is_session,
+        })
+    }
+
+    /// Returns a transport that makes calls with the caller's token.
+    pub(crate) fn transport(&self) -> InProcessTransport {
+        InProcessTransport::new(&self.ui.node, &self.parts)
+    }
+
+    /// Makes a call with the caller's rights, and returns its reply.
+    pub(crate) async fn send<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+        self.transport().unary(message).await
+    }
+
+    /// Reads from this node's own tables, which were brought up to date once for all calls of the page.
+    pub(crate) async fn read_local<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+        let mut request = tonic::Request::new(message);
+        request.metadata_mut().insert(UNCONFIRMED_READ, MetadataValue::from_static("1"));
+        set_local_read(request.metadata_mut());
+        Ok(Stub::new(self.transport()).unary(request).await?.into_inner())
+    }
+
+    /// Reads from the leader, which alone knows the workers and the progress of runs. Without a quorum, reads from this node.
+    pub(crate) async fn read_from_leader<R: UnaryRpc>(&self, message: R) -> Result<R::Reply, Problem> {
+        if self.is_confirmed { self.send(message).await } else { self.read_local(message).await }
+    }
+
+    /// Returns a warning with the age of a page's data, if no quorum has confirmed it.
+    pub(crate) async fn stale_data_warning(&self) -> String {
+        let Ok(status) = self.read_local(StatusRequest {}).await else {
+            return "No quorum has confirmed this page. Changes are not possible.".to_owned();
+        };
+        let (node, known) = (status.node, status.state_unix_ms);
+        let age = format_duration(self.clock.now.abs_diff(known));
+        let problem = match status.leader {
+            Some(_) => "The leader does not answer.",
+            None => "There is no leader.",
+        };
+        let at = self.clock.format_short(known);
+        format!("{problem} This is what node {node} knew at {at}, {age} ago. Changes are not possible.")
+    }
+
+    /// Whether the caller's role and namespaces allow a call.
+    pub(crate) fn is_allowed(&self, call: Call) -> bool {
+        self.access.check_call(call, None).is_ok()
+    }
+
+    /// The same for one task: a person who has signed on can have another role in each namespace.
+    pub(crate) fn is_allowed_for(&self, call: Call, task: &sched_proto::v1::Task) -> bool {
+        let rights = &self.access.rights;
+        call.permission()
+            .zip(task.spec.as_ref())
+            .is_some_and(|(needed, spec)| rights.has_role(needed.role, &spec.namespace, spec.name.as_deref()))
+    }
+
+    /// Returns the key of a page's content, apart from the state: viewers with the same rights see the same content.
+    pub(crate) fn cache_key(&self) -> String {
+        let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
+        let (rights, zone) = (&self.access.rights, &self.clock.name);
+        // A token that works once may only log in.
+        let is_exchange_only = self.access.is_exchange_only;
+        format!("{page}\n{zone}\n{rights:?}\n{is_exchange_only}")
+    }
+
+    /// Whether the page shows the result of an action.
+    pub(crate) fn has_message(&self) -> bool {
+        session::cookie(&self.parts.headers, MESSAGE_COOKIE).is_some()
+    }
+
+    /// Completes a page for this viewer.
+    pub(crate) fn respond(&self, content: &PageContent) -> Response {
+        let page = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or("now");
+        self.respond_with(content, &CsrfToken::new(&self.parts.headers), &self.query.to_url(page))
+    }
+
+    /// Completes a page. Its forms have this key, and lead back to `back`.
+    pub(crate) fn respond_with(&self, content: &PageContent, key: &CsrfToken, back: &str) -> Response {
+        let message = session::cookie(&self.parts.headers, MESSAGE_COOKIE);
+        let message = Fields::parse(message.unwrap_or_default().as_bytes());
+        let path = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
+        let page = Layout {
+            visit: self,
+            up: &self.up,
+            version: assets::version(),
+            current_tab: path.split('/').next().unwrap_or_default(),
+            notes: [
+                ("bad", &content.warning),
+                ("bad result", message.get("bad")),
+                ("good result", message.get("good")),
+            ],
+            content,
+        };
+        let hidden =
+            |name: &str, text: &str| format!("<input type=\"hidden\" name=\"{name}\" value=\"{}\">", escape(text));
+        let form = [hidden("key", &key.key), hidden("proof", &key.proof), hidden("back", back)].concat();
+        let page = match render_template(&page) {
+            Ok(page) => page.replace(FORM_FIELDS_PLACEHOLDER, &form),
+            Err(problem) => problem.failure.message,
+        };
+        let mut response = respond(content.status, &self.parts.headers, HTML_CONTENT_TYPE, page);
+        if let Some(seconds) = content.retry_after_s {
+            response.headers_mut().insert(header::RETRY_AFTER, seconds.into());
+        }
+        if self.has_message() {
+            return with_cookie(response, format!("{MESSAGE_COOKIE}=; Path={}; Max-Age=0", self.root));
+        }
+        response
+    }
+
+    /// Redirects the browser to another page, which shows a message once.
+    pub(crate) fn redirect(&self, to: &str, is_good: bool, message: &str) -> Response {
+        let kind = if is_good { "good" } else { "bad" };
+        // Browsers limit cookies to 4 KiB.
+        let message = Fields::default().with(kind, &format!("{message:.400}")).to_query();
+        let cookie = format!("{MESSAGE_COOKIE}={message}; Path={}; Max-Age=60; HttpOnly; SameSite=Lax", self.root);
+        with_cookie(redirect(to), cookie)
+    }
+}
+
+/// Brings this node's tables up to date. Returns whether a quorum confirmed them in time.
+pub(crate) async fn confirm_quorum(node: &dyn Backend) -> bool {
+    timeout(QUORUM_TIMEOUT, node.sync_with_quorum()).await.unwrap_or(false)
+}
+
+/// Returns the way from a page to the folder of all pages.
+pub(crate) fn relative_path_to_ui_root(path: &str) -> String {
+    let below = path.strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
+    "../".repeat(below.matches('/').count())
+}
+
+/// Returns the viewer's time zone: the one in the link, or the one that the browser remembers.
+fn viewer_zone(ui: &DashboardState, parts: &Parts, query: &Fields) -> (TimeZone, String) {
+    let remembered = Fields::parse(session::cookie(&parts.headers, ZONE_COOKIE).unwrap_or_default().as_bytes());
+    let mut names = [query.get("tz")].into_iter().chain(remembered.iter().next().map(|(name, _)| name));
+    let known = names.find_map(|name| Some((ui.node.time_zones().zone(name)?, name.to_owned())));
+    known.unwrap_or_else(|| (TimeZone::UTC, "UTC".to_owned()))
+}
+
+/// State shared by all pages.
+#[derive(Clone)]
+pub(crate) struct DashboardState {
+    pub(crate) node: Arc<dyn Backend>,
+    pub(crate) renders: Arc<PageCache>,
+    /// Counts changes, at most one a second.
+    pub(crate) changes: watch::Receiver<u64>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn relative_path_to_ui_root_matches_page_depth() {
+        for (path, way) in [("/ui/now", ""), ("/ui/tasks/42", "../"), ("/ui/tasks/42/edit", "../../"), ("/ui/", "")] {
+            assert_eq!(relative_path_to_ui_root(path), way, "{path}");
+        }
+    }
+}

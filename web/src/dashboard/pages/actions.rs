@@ -1,0 +1,542 @@
+//! Actions: each form is posted here, and redirected back to its page.
+//!
+//! The button names the action, for example `retry 42:317`, `pause` for the selected rows, or `all pause` for everything that the page's
+//! filter finds. Each item is changed under a key of its own. So a form that arrives twice, or again after an unknown outcome,
+//! changes nothing twice. An action that cannot be undone needs a confirmation, which shows the number of items.
+
+use crate::dashboard::components::{
+    calls::{RETRY_TIMEOUT, retry_until},
+    fields::Fields,
+    format::{format_count, format_number},
+    items::{task_name, task_ref_by_id},
+    output::parse_run_id,
+    renders::PageContent,
+    search::{build_runs_request, build_tasks_request, group_hash, parse_instant},
+    session::{CsrfToken, redirect, with_cookie},
+    visit::{PageRequest, ZONE_COOKIE, read_form},
+};
+use crate::problem::Problem;
+use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
+use askama::Template;
+use axum::body::Body;
+use axum::response::Response;
+use futures::{StreamExt, stream};
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::show::format_run_id;
+use sched_proto::v1::{self, Resolution, RunChange};
+use tokio::time::Instant;
+
+/// Maximum number of concurrent changes. Concurrent changes share log entries.
+const CONCURRENT_CHANGES_MAX: usize = 64;
+/// Maximum number of items in one step: one page of a list.
+const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
+/// Above this number of items, the user confirms by typing the number.
+const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
+/// Items that are listed with the reason why they were left out.
+const SKIPPED_ITEMS_LISTED_MAX: usize = 50;
+
+/// An action of the dashboard.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum ActionKind {
+    Run,
+    Pause,
+    Resume,
+    Dequeue,
+    Move,
+    Backfill,
+    History,
+    Runs(RunChange, Resolution),
+    Drain,
+    Undrain,
+    Start,
+    Shutdown,
+    ClearSpool,
+    Dismiss,
+    RetryQueue,
+    DismissQueue,
+}
+
+/// The subject of an action.
+#[derive(Clone, Copy, strum::AsRefStr)]
+#[strum(serialize_all = "lowercase")]
+enum ActionTargetKind {
+    Task,
+    Run,
+    Worker,
+    Scheduler,
+    Problem,
+    Queue,
+}
+
+/// An action, with its name in forms and its messages.
+struct ActionSpec {
+    kind: ActionKind,
+    name: &'static str,
+    target: ActionTargetKind,
+    /// End of the result message, as in "3 tasks paused".
+    done: &'static str,
+    /// Question and consequence that the user must confirm, if the action cannot be undone.
+    confirmation: Option<(&'static str, &'static str)>,
+}
+
+const fn spec(kind: ActionKind, name: &'static str, target: ActionTargetKind, done: &'static str) -> ActionSpec {
+    ActionSpec { kind, name, target, done, confirmation: None }
+}
+
+impl ActionSpec {
+    const fn confirm(self, question: &'static str, consequence: &'static str) -> Self {
+        Self { confirmation: Some((question, consequence)), ..self }
+    }
+}
+
+const ACTION_SPECS: [ActionSpec; 20] = [
+    spec(ActionKind::Run, "run", Task, "started"),
+    spec(ActionKind::Pause, "pause", Task, "paused"),
+    spec(ActionKind::Resume, "resume", Task, "resumed"),
+    spec(ActionKind::Dequeue, "dequeue", Task, "dequeued")
+        .confirm("Dequeue", "There are no further starts, and no way to resume. Runs in progress continue."),
+    spec(ActionKind::Move, "move", Task, "moved"),
+    spec(ActionKind::Backfill, "backfill", Task, "started for the missed times"),
+    spec(ActionKind::History, "history", Task, "without its history")
+        .confirm("Delete the history of", "All ended runs with their output, and the ledger lines, are deleted."),
+    spec(ActionKind::Runs(RunChange::Retry, Resolution::Unspecified), "retry", Run, "retried"),
+    spec(ActionKind::Runs(RunChange::Cancel, Resolution::Unspecified), "cancel", Run, "cancelled")
+        .confirm("Cancel", "All processes are ended. Later starts stay as planned."),
+    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Failed), "failed", Run, "marked as failed"),
+    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Finished), "finished", Run, "marked as finished"),
+    spec(ActionKind::Runs(RunChange::Resolve, Resolution::Retry), "again", Run, "started again"),
+    spec(ActionKind::Dismiss, "dismiss", ActionTargetKind::Problem, "dismissed"),
+    spec(ActionKind::RetryQueue, "retry-queue", Queue, "retried"),
+    spec(ActionKind::DismissQueue, "dismiss-queue", Queue, "dismissed")
+        .confirm("Dismiss the failed jobs of", "They no longer count as failures. Their runs stay on the page Runs."),
+    spec(ActionKind::Drain, "drain", Worker, "drained"),
+    spec(ActionKind::Undrain, "undrain", Worker, "given runs again"),
+    spec(ActionKind::Start, "start", Scheduler, "started"),
+    spec(ActionKind::Shutdown, "shutdown", Scheduler, "shut down")
+        .confirm("Shut down", "No task starts until the scheduler is started again. Runs in progress continue."),
+    spec(ActionKind::ClearSpool, "clear-spool", Scheduler, "rid of all waiting operations")
+        .confirm("Clear the spool of", "Operations that were accepted and wait are deleted, new tasks among them."),
+];
+
+/// An action as a form asks for it.
+struct Action {
+    spec: ActionSpec,
+    /// Tasks, runs or workers.
+    items: Vec<String>,
+    /// Where the next step continues, if there are more items.
+    cursor: String,
+    fields: Fields,
+    key: CsrfToken,
+    /// Calls that fail after this instant are not tried again.
+    until: Instant,
+}
+
+/// Carries out the action of a form.
+pub(crate) async fn submit(visit: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Response, Problem> {
+    let back = return_path(form);
+    let Some(action) = Action::from_form(visit, form, key).await? else {
+        return Ok(visit.redirect(&back, false, "Unknown action."));
+    };
+    if action.items.is_empty() {
+        let problem = match form.get("do").starts_with("all ") {
+            true => "Nothing matches any more.",
+            false => "Select something first.",
+        };
+        return Ok(visit.redirect(&back, false, problem));
+    }
+    if let Some(question) = action.confirmation_question() {
+        return show_confirmation(visit, &action, question, &back).await;
+    }
+    let outcome = match action.spec.kind {
+        ActionKind::Runs(change, resolution) => match action.change_runs(visit, change, resolution).await {
+            Ok(outcome) => outcome,
+            Err(problem) => return Ok(visit.redirect(&back, false, &problem.failure.message)),
+        },
+        _ => action.execute(visit).await,
+    };
+    let heading = format!("{} {}", format_count(outcome.done, action.spec.target.as_ref()), action.spec.done);
+    if outcome.skipped.is_empty() && action.cursor.is_empty() {
+        let anchor = match action.items.as_slice() {
+            // The row that the button was in.
+            [item] if matches!(action.spec.target, Task | Run) => {
+                format!("{back}#{item}")
+            }
+            _ => back,
+        };
+        let message = if outcome.done == 1 { outcome.last } else { format!("{heading}.") };
+        return Ok(visit.redirect(&anchor, true, &message));
+    }
+    if let ([(item, problem)], 0) = (outcome.skipped.as_slice(), outcome.done) {
+        return Ok(visit.redirect(&back, false, &format!("{item}: {problem}")));
+    }
+    let page = ResultPage {
+        heading,
+        skipped_count: format_number(outcome.skipped.len() as u64),
+        skipped: outcome.skipped.into_iter().take(SKIPPED_ITEMS_LISTED_MAX).collect(),
+        has_more: !action.cursor.is_empty(),
+        fields: action.resubmit_fields(&action.cursor),
+        back: &back,
+    };
+    Ok(visit.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
+}
+
+/// Returns the page that a form is on. Only pages of the dashboard are taken.
+fn return_path(form: &Fields) -> String {
+    let back = form.get("back");
+    let page = back.split(['/', '?', '#']).next().unwrap_or_default();
+    let is_page = ["now", "tasks", "runs", "queues", "timeline", "workers", "cluster"].contains(&page);
+    if is_page { back.to_owned() } else { "now".to_owned() }
+}
+
+impl Action {
+    /// Reads an action and finds its items. Returns `None` for an unknown one.
+    async fn from_form(visit: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Option<Self>, Problem> {
+        let mut words = form.get("do").split_whitespace().peekable();
+        let is_all = words.next_if_eq(&"all").is_some();
+        let word = words.next().unwrap_or_default();
+        let Some(spec) = ACTION_SPECS.into_iter().find(|spec| spec.name == word) else {
+            return Ok(None);
+        };
+        let mut fields = form.clone();
+        // `backfill 42 FROM TO` names the range, too.
+        let named: Vec<&str> = words.collect();
+        if let (ActionKind::Backfill, [_, from, to]) = (spec.kind, named.as_slice()) {
+            fields = fields.with("from", from).with("to", to);
+        }
+        let until = Instant::now() + RETRY_TIMEOUT;
+        let (items, cursor) = match (is_all, spec.target) {
+            (_, Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
+            (true, Task) => retry_until(until, || find_matching_tasks(visit, form)).await?,
+            (true, _) => retry_until(until, || find_matching_runs(visit, form)).await?,
+            // Names of workers can contain spaces.
+            (false, Worker) => (vec![named.join(" ")], String::new()),
+            (false, _) => match named.first() {
+                Some(item) => (vec![(*item).to_owned()], String::new()),
+                None => (form.get_all("item").take(ITEMS_MAX).map(str::to_owned).collect(), String::new()),
+            },
+        };
+        Ok(Some(Self { spec, items, cursor, fields, key, until }))
+    }
+
+    /// Returns the confirmation question, unless the user has confirmed this number of items.
+    fn confirmation_question(&self) -> Option<(&'static str, &'static str)> {
+        let sure = self.fields.get("sure");
+        // The number of the first step also holds for the following ones.
+        let is_sure = sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
+        self.spec.confirmation.filter(|_| !is_sure)
+    }
+
+    /// Changes all runs in one call.
+    async fn change_runs(
+        &self,
+        visit: &PageRequest,
+        change: RunChange,
+        resolution: Resolution,
+    ) -> Result<Outcome, Problem> {
+        let ActionSpec { name, done, .. } = self.spec;
+        let request = v1::ChangeRunsRequest {
+            request: self.key.step_request_key(name),
+            change: change.into(),
+            resolution: resolution.into(),
+            runs: self.items.iter().map(|item| parse_run_id(item)).collect::<Result<_, _>>()?,
+            filter: None,
+        };
+        let reply = retry_until(self.until, || visit.send(request.clone())).await?;
+        let skipped = |v1::RejectedRun { run, failure }| {
+            (format_run_id(run.unwrap_or_default()), failure.unwrap_or_default().message)
+        };
+        Ok(Outcome {
+            done: reply.changed.len() as u64,
+            last: reply.changed.last().map(|run| format!("{}: {done}.", format_run_id(*run))).unwrap_or_default(),
+            skipped: reply.rejected.into_iter().map(skipped).collect(),
+        })
+    }
+
+    /// Makes a call for each item.
+    async fn execute(&self, visit: &PageRequest) -> Outcome {
+        let one = |item: String| async move {
+            // The key makes sure that it happens once.
+            let outcome = retry_until(self.until, || self.execute_item(visit, &item)).await;
+            (item, outcome)
+        };
+        let mut outcomes = stream::iter(self.items.clone()).map(one).buffer_unordered(CONCURRENT_CHANGES_MAX);
+        let mut outcome = Outcome::default();
+        while let Some((item, done)) = outcomes.next().await {
+            match done {
+                Ok(text) => {
+                    outcome.done += 1;
+                    outcome.last = text;
+                }
+                Err(problem) => outcome.skipped.push((item, problem.failure.message)),
+            }
+        }
+        outcome.skipped.sort();
+        outcome
+    }
+
+    /// Makes one call. Returns what happened, in words.
+    async fn execute_item(&self, visit: &PageRequest, item: &str) -> Result<String, Problem> {
+        let ActionSpec { kind, name, done, .. } = self.spec;
+        let key = self.key.step_request_key(&format!("{name} {item}"));
+        let task = task_ref_by_id(item.parse().unwrap_or(0));
+        let fields = &self.fields;
+        let at = |field: &str| parse_instant(field, fields.get(field), &visit.clock);
+        let reply = match kind {
+            ActionKind::Run => {
+                let run = visit.send(v1::TriggerRequest { request: key, task, params: Vec::new() }).await?.run;
+                return Ok(match run {
+                    Some(run) => format!("Run {} was created.", format_run_id(run)),
+                    None => "It runs when the scheduler is started.".to_owned(),
+                });
+            }
+            ActionKind::Pause => {
+                let call = v1::PauseRequest {
+                    request: key,
+                    task,
+                    until_unix_ms: at("until")?,
+                    note: fields.get("note").to_owned(),
+                };
+                visit.send(call).await?.name
+            }
+            ActionKind::Resume => visit.send(v1::ResumeRequest { request: key, task }).await?.name,
+            ActionKind::Dequeue => {
+                let reply = visit.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
+                if !reply.dependents.is_empty() {
+                    let (name, others) = (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
+                    return Ok(format!("{name}: {done}. These tasks depended on it: {others}."));
+                }
+                reply.name
+            }
+            ActionKind::Move => {
+                let start = at("at")?.ok_or_else(|| Problem::malformed("at", "Choose the new start first."))?;
+                let call = v1::MoveRequest {
+                    request: key,
+                    task,
+                    start: Some(v1::move_request::Start::AtUnixMs(start)),
+                    ..v1::MoveRequest::default()
+                };
+                visit.send(call).await?.name
+            }
+            ActionKind::Backfill => {
+                let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
+                    return Err(Problem::malformed("from", "Choose the first and the last start to run."));
+                };
+                let call = v1::BackfillRequest {
+                    request: key,
+                    task,
+                    from_unix_ms: from,
+                    to_unix_ms: to,
+                    ..v1::BackfillRequest::default()
+                };
+                let reply = visit.send(call).await?;
+                let created = format_count(reply.runs.len() as u64, "run");
+                return Ok(match reply.left_out {
+                    0 => format!("{created} created."),
+                    count => format!("{created} created. Left out, because finished or under way: {count}."),
+                });
+            }
+            ActionKind::History => {
+                let deleted = visit
+                    .send(v1::DeleteHistoryRequest { request: key, task, ..v1::DeleteHistoryRequest::default() })
+                    .await?;
+                return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
+            }
+            ActionKind::Runs(..) => return Err(Problem::malformed("do", "Runs are changed together.")),
+            ActionKind::Dismiss => {
+                let (namespace, id) = split_namespace(item);
+                visit.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
+                return Ok("The problem is dismissed.".to_owned());
+            }
+            ActionKind::RetryQueue | ActionKind::DismissQueue => {
+                let ((namespace, queue), retry) = (split_namespace(item), kind == ActionKind::RetryQueue);
+                let jobs = visit.send(v1::SettleQueueRequest { request: key, namespace, queue, retry }).await?.jobs;
+                return Ok(format!("{} {done}.", format_count(jobs, "job")));
+            }
+            ActionKind::Drain => {
+                visit
+                    .send(v1::DrainWorkerRequest {
+                        request: key,
+                        worker: item.to_owned(),
+                        note: fields.get("note").to_owned(),
+                    })
+                    .await?;
+                None
+            }
+            ActionKind::Undrain => {
+                visit.send(v1::UndrainWorkerRequest { request: key, worker: item.to_owned() }).await?;
+                None
+            }
+            ActionKind::Start => {
+                visit.send(v1::StartRequest { request: key }).await?;
+                None
+            }
+            ActionKind::Shutdown => {
+                let message = format!("by {} in the dashboard", visit.access.name);
+                visit.send(v1::ShutdownRequest { request: key, message }).await?;
+                None
+            }
+            ActionKind::ClearSpool => {
+                let removed = visit.send(v1::ClearSpoolRequest { request: key }).await?.removed;
+                return Ok(format!("{} deleted.", format_count(removed, "operation")));
+            }
+        };
+        let name = reply.unwrap_or_else(|| item.to_owned());
+        Ok(format!("{name}: {done}."))
+    }
+
+    /// Returns the fields with which the form is sent again.
+    fn resubmit_fields<'a>(&'a self, cursor: &'a str) -> Vec<(&'a str, &'a str)> {
+        let own = ["key", "proof", "back", "sure", "cursor"];
+        let mut fields: Vec<_> = self.fields.iter().filter(|(name, _)| !own.contains(name)).collect();
+        if !cursor.is_empty() {
+            fields.extend([("cursor", cursor), ("sure", self.fields.get("sure"))]);
+        }
+        fields
+    }
+}
+
+/// Reads an item of the form `NAMESPACE=NAME`.
+fn split_namespace(item: &str) -> (String, String) {
+    form_urlencoded::parse(item.as_bytes()).into_owned().next().unwrap_or_default()
+}
+
+/// Finds the tasks of a page's filter, as it was when the page was rendered.
+async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+    let filter = Fields::parse(form.get("filter").as_bytes());
+    let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
+    let request = v1::ListTasksRequest {
+        limit: PAGE_ITEMS_MAX,
+        cursor: form.get("cursor").to_owned(),
+        ..build_tasks_request(&filter)
+    };
+    let reply = visit.send(request).await?;
+    let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
+    Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
+}
+
+/// Finds the runs of a page's filter, or of one reason among them.
+async fn find_matching_runs(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+    let filter = Fields::parse(form.get("filter").as_bytes());
+    let rendered = parse_instant("until", filter.get("until"), &visit.clock)?.unwrap_or(i64::MAX);
+    let mut request = build_runs_request(&filter, &visit.clock)?;
+    if form.has("cursor") {
+        form.get("cursor").clone_into(&mut request.cursor);
+    }
+    let reply = visit.send(request).await?;
+    let reason = form.get("reason");
+    let matching = reply.runs.iter().filter(|run| {
+        let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
+        is_old && (reason.is_empty() || group_hash(run) == reason)
+    });
+    let runs = matching.filter_map(|run| run.id.map(format_run_id)).collect();
+    Ok((runs, reply.cursor))
+}
+
+/// Outcome of the items.
+#[derive(Default, Debug)]
+struct Outcome {
+    done: u64,
+    /// Result message of the last item.
+    last: String,
+    /// Items with the reason why nothing was changed.
+    skipped: Vec<(String, String)>,
+}
+
+#[derive(Template)]
+#[template(path = "confirm.html")]
+struct ConfirmPage<'a> {
+    question: String,
+    lines: Vec<String>,
+    fields: Vec<(&'a str, &'a str)>,
+    number: usize,
+    back: &'a str,
+}
+
+/// Asks for confirmation of an action that cannot be undone.
+async fn show_confirmation(
+    visit: &PageRequest,
+    action: &Action,
+    (question, consequence): (&str, &str),
+    back: &str,
+) -> Result<Response, Problem> {
+    let (all, subject) = (action.items.len(), action.spec.target);
+    let what = match (action.items.as_slice(), subject) {
+        ([item], Task) => {
+            let found = visit.fetch_task(item).await.unwrap_or_default().task;
+            found.as_ref().map_or_else(|| format!("task {item}"), task_name)
+        }
+        ([item], Run) => format!("run {item}"),
+        ([item], Queue) => split_namespace(item).1,
+        ([item], _) => item.clone(),
+        _ => format_count(all as u64, subject.as_ref()),
+    };
+    let mut lines = vec![consequence.to_owned()];
+    if !action.cursor.is_empty() {
+        lines.push(format!("These are the first {}. The others follow step by step.", format_number(all as u64)));
+    }
+    let page = ConfirmPage {
+        question: format!("{question} {what}"),
+        lines,
+        fields: action.resubmit_fields(""),
+        number: all,
+        back,
+    };
+    Ok(visit.respond_with(&PageContent::new(&format!("{}?", page.question), &page)?, &action.key, back))
+}
+
+#[derive(Template)]
+#[template(path = "result.html")]
+struct ResultPage<'a> {
+    heading: String,
+    skipped_count: String,
+    skipped: Vec<(String, String)>,
+    has_more: bool,
+    fields: Vec<(&'a str, &'a str)>,
+    back: &'a str,
+}
+
+/// Remembers the viewer's time zone, and returns to the page.
+pub(crate) async fn set_time_zone(body: Body) -> Result<Response, Problem> {
+    let form = read_form(body).await?;
+    let back = return_path(&form);
+    let (page, query) = back.split_once('?').unwrap_or((&back, ""));
+    let fields = Fields::parse(query.as_bytes()).with("tz", "");
+    // Written as a field, so that every name is valid in a cookie.
+    let name: String = form_urlencoded::byte_serialize(form.get("tz").as_bytes()).collect();
+    let cookie = format!("{ZONE_COOKIE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
+    Ok(with_cookie(redirect(&fields.to_url(page)), cookie))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn form_submission_returns_to_its_page() {
+        let of = |text: &str| return_path(&Fields::default().with("back", text));
+        for page in ["now", "tasks?q=a%20b", "runs/42:1?from=7", "tasks/42"] {
+            assert_eq!(of(page), page);
+        }
+        for foreign in ["", "//example.org", "https://example.org", "/ui/now", "../login", "nowhere"] {
+            assert_eq!(of(foreign), "now", "{foreign}");
+        }
+    }
+
+    #[test]
+    fn irreversible_action_requires_confirming_item_count() {
+        let action = |verb: &str, items: usize, fields: &str| Action {
+            spec: ACTION_SPECS.into_iter().find(|spec| spec.name == verb).unwrap(),
+            items: vec![String::new(); items],
+            cursor: String::new(),
+            fields: Fields::parse(fields.as_bytes()),
+            key: CsrfToken { key: String::new(), proof: String::new() },
+            until: Instant::now(),
+        };
+        assert!(action("retry", 1000, "").confirmation_question().is_none());
+        assert!(action("dequeue", 1, "").confirmation_question().is_some());
+        assert!(action("dequeue", 12, "sure=11").confirmation_question().is_some());
+        assert!(action("dequeue", 12, "sure=12").confirmation_question().is_none());
+        assert!(action("dequeue", 7, "sure=1000&cursor=x").confirmation_question().is_none());
+        assert!(action("dequeue", 7, "cursor=x").confirmation_question().is_some());
+    }
+}

@@ -1,0 +1,375 @@
+//! The task editor. It has two tabs for one document: a form ([`task_form`]), and the YAML of `schedcli enqueue -f`.
+//!
+//! The document travels with each request, so the node keeps no draft. Both tabs show the next starts before anything is saved.
+
+use crate::backend::run_blocking_with_result;
+use crate::dashboard::components::{
+    charts::{DAY_MS, MINUTE_MS},
+    fields::Fields,
+    format::{Html, format_count, normalize_line_ends},
+    input::{Input, InputKind},
+    items::{describe_schedule_of, task_name, task_ref_by_id},
+    param_rows,
+    renders::PageContent,
+    schedule_words,
+    session::CsrfToken,
+    task_form::{self, to_document, to_yaml},
+    visit::PageRequest,
+};
+use crate::occurrences::explain_schedule;
+use crate::problem::Problem;
+use askama::Template;
+use axum::http::StatusCode;
+use axum::response::Response;
+use sched_core::call::Call;
+use sched_core::{Rejection, Timestamp};
+use sched_document::{Context, Document, Task, name};
+use sched_proto::v1::{self, FailureKind};
+use std::collections::BTreeSet;
+
+/// Starts that are shown before a task is saved.
+const PREVIEW_STARTS_MAX: u32 = 5;
+/// Starts in one minute from which the preview mentions them.
+const CROWDED_STARTS_MIN: u64 = 10;
+/// Workers whose labels are suggested, and suggestions in all.
+const SUGGESTED_LABELS_MAX: u32 = 200;
+
+#[derive(Template)]
+#[template(path = "edit.html")]
+struct Page<'a> {
+    heading: String,
+    action: String,
+    cancel: String,
+    draft: &'a Draft,
+    /// The fields of the form, under their headings.
+    groups: Vec<(&'static str, Vec<Input>)>,
+    params: Vec<Input>,
+    /// An error that no field shows.
+    problem: String,
+    /// The next starts, or why there are none.
+    preview: Result<Preview, String>,
+    zone: &'a str,
+}
+
+struct Preview {
+    meaning: String,
+    /// Each as a time and as a distance, in HTML.
+    starts: Vec<(Html, Html)>,
+    notes: Vec<String>,
+}
+
+/// What the editor holds.
+#[derive(Clone)]
+struct Draft {
+    /// The task that is being edited. Absent for a new task.
+    stored: Option<v1::Task>,
+    /// Generation of the stored task when editing began.
+    generation: u64,
+    yaml: String,
+    /// The texts of the form, which change `yaml`. Absent in the YAML tab.
+    form: Option<Fields>,
+}
+
+impl Draft {
+    fn read_yaml(&self) -> Result<Document, Problem> {
+        // YAML cannot hold contents that are not text.
+        if let Some(stored) = self.stored.as_ref().map(to_document).transpose()?
+            && to_yaml(&stored)? == self.yaml
+        {
+            return Ok(stored);
+        }
+        let invalid = |problem: &str| Problem::new(FailureKind::Invalid, problem.trim_start_matches("task.yaml: "));
+        let documents =
+            sched_document::read_without_aliases("task.yaml", &self.yaml).map_err(|problem| invalid(&problem))?;
+        let [document] = <[Document; 1]>::try_from(documents)
+            .map_err(|all| invalid(&format!("This describes {} tasks; expected one.", all.len())))?;
+        Ok(document)
+    }
+
+    /// Returns the document with the changes of the form, and whether the form can change its command.
+    async fn resolve(&self, visit: &PageRequest) -> Result<(Result<Document, Problem>, bool), Problem> {
+        let (draft, zone) = (self.clone(), visit.clock.name.clone());
+        let resolve = move || {
+            let document = draft.read_yaml();
+            let has_command = document.as_ref().is_ok_and(task_form::has_plain_command);
+            let changed = document.and_then(|mut document| {
+                task_form::write(&mut document, &draft.form.unwrap_or_default(), &zone)?;
+                Ok(document)
+            });
+            (changed, has_command)
+        };
+        run_blocking_with_result(&*visit.ui.node, visit.access.principal, resolve).await
+    }
+
+    /// Shows a document in one of the tabs.
+    fn open(&mut self, visit: &PageRequest, document: &Document, tab: &str) -> Result<(), Problem> {
+        self.yaml = to_yaml(document)?;
+        self.form = (tab != "yaml").then(|| task_form::read(document, &visit.clock.name));
+        Ok(())
+    }
+}
+
+async fn fetch_stored_task(visit: &PageRequest, task: Option<&String>) -> Result<Option<v1::Task>, Problem> {
+    visit.access.check_call(Call::Submit, None)?;
+    let Some(task) = task else {
+        return Ok(None);
+    };
+    Ok(visit.fetch_task(task).await?.task)
+}
+
+/// Returns the document with which a new task begins.
+fn new_document(visit: &PageRequest) -> Result<Document, Problem> {
+    let namespace = visit.access.rights.namespaces.names().and_then(|names| names.iter().next());
+    let form = Fields::default().with("schedule", schedule_words::EXAMPLES[0]).with("zone", &visit.clock.name);
+    let mut document = Document::default();
+    task_form::write(&mut document, &form.with("namespace", namespace.map_or("", String::as_str)), "")?;
+    Ok(document)
+}
+
+/// Shows the editor.
+pub(crate) async fn show(visit: &PageRequest, task: Option<&String>) -> Result<PageContent, Problem> {
+    let stored = fetch_stored_task(visit, task).await?;
+    let document = stored.as_ref().map_or_else(|| new_document(visit), to_document)?;
+    let mut draft = Draft {
+        generation: stored.as_ref().map_or(0, |task| task.generation),
+        stored,
+        yaml: String::new(),
+        form: None,
+    };
+    draft.open(visit, &document, visit.query.get("tab"))?;
+    render(visit, &draft, None).await
+}
+
+/// Checks or saves the submitted document.
+pub(crate) async fn submit(
+    visit: &PageRequest,
+    form: &Fields,
+    key: CsrfToken,
+    task: Option<&String>,
+) -> Result<Response, Problem> {
+    let mut draft = Draft {
+        stored: fetch_stored_task(visit, task).await?,
+        generation: form.get("generation").parse().unwrap_or(0),
+        yaml: normalize_line_ends(form.get_all("document").next().unwrap_or_default()),
+        form: (form.get("tab") == "form").then(|| form.clone()),
+    };
+    let carry_out = async {
+        let document = draft.resolve(visit).await?.0?;
+        let verb = form.get("do");
+        if matches!(verb, "form" | "yaml") {
+            return draft.open(visit, &document, verb).map(|()| None);
+        }
+        check_required_fields(&draft, &document)?;
+        let task = read_task(visit, document).await?;
+        if verb == "save" { save_task(visit, &key, &draft, task).await.map(Some) } else { Ok(None) }
+    };
+    Ok(match carry_out.await {
+        Ok(Some(redirection)) => redirection,
+        outcome => {
+            let problem = outcome.err();
+            // A change whose outcome is unknown is repeated under its key. After a refusal, the corrected task is another request.
+            let is_refused = problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
+            let key = if is_refused { CsrfToken::new(&visit.parts.headers) } else { key };
+            visit.respond_with(&render(visit, &draft, problem).await?, &key, form.get("back"))
+        }
+    })
+}
+
+/// Refuses a form without a command, or without the name by which the list of tasks finds a new one.
+fn check_required_fields(draft: &Draft, document: &Document) -> Result<(), Rejection> {
+    if draft.form.is_none() {
+        return Ok(());
+    }
+    if draft.stored.is_none() && !document.has(name::NAME) {
+        return Err(Rejection::invalid(name::NAME, "is missing; expected for example nightly-backup"));
+    }
+    if lacks_action(document) {
+        return Err(Rejection::invalid(name::ACTION_COMMAND, "is missing; expected a line as for a shell"));
+    }
+    Ok(())
+}
+
+fn lacks_action(document: &Document) -> bool {
+    !sched_document::ACTION_FIELDS.iter().any(|kind| document.has(kind))
+}
+
+async fn read_task(visit: &PageRequest, document: Document) -> Result<Task, Problem> {
+    let (zones, now) = (visit.ui.node.time_zones(), Timestamp::from_millis(visit.clock.now));
+    let read = move || document.to_task(&Context::for_network_document(&*zones, now, "default"));
+    Ok(run_blocking_with_result(&*visit.ui.node, visit.access.principal, read).await??)
+}
+
+async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) -> Result<PageContent, Problem> {
+    let (document, has_command) = draft.resolve(visit).await?;
+    let mut groups = match &draft.form {
+        Some(form) => build_groups(visit, form, has_command, draft.stored.is_none()).await,
+        None => Vec::new(),
+    };
+    let status = problem.as_ref().map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
+    let failure = problem.map(|problem| problem.failure).unwrap_or_default();
+    let mut params = draft.form.as_ref().map(param_rows::build_inputs).unwrap_or_default();
+    let wrong_param = draft.form.as_ref().and_then(|form| param_rows::field_at(form, &failure.field));
+    let wrong = match failure.kind() {
+        FailureKind::NameTaken => Some("name"),
+        _ => task_form::field_at(&failure.field).or(wrong_param.as_deref()),
+    };
+    let mut inputs = groups.iter_mut().flat_map(|(_, inputs)| inputs).chain(&mut params);
+    let problem = match inputs.find(|input| Some(input.name.as_str()) == wrong) {
+        Some(input) => {
+            input.set_error(&failure);
+            String::new()
+        }
+        None => failure.message,
+    };
+    let up = &visit.up;
+    let (heading, action, cancel) = match &draft.stored {
+        Some(task) => (
+            format!("Edit {}", task_name(task)),
+            format!("{up}tasks/{}/edit", task.id),
+            format!("{up}tasks/{}", task.id),
+        ),
+        None => ("New task".to_owned(), format!("{up}tasks/new"), format!("{up}tasks")),
+    };
+    let preview = async { build_preview(visit, document?).await }.await.map_err(|problem| problem.failure.message);
+    let page = Page {
+        heading,
+        action: Fields::default().with("tz", &visit.clock.name).to_url(&action),
+        cancel,
+        draft,
+        groups,
+        params,
+        problem,
+        preview,
+        zone: &visit.clock.name,
+    };
+    Ok(PageContent { status, ..PageContent::new(&page.heading, &page)? })
+}
+
+async fn build_groups(
+    visit: &PageRequest,
+    form: &Fields,
+    has_command: bool,
+    is_new: bool,
+) -> Vec<(&'static str, Vec<Input>)> {
+    let input = |name: &str, label: &str, help: &str| Input {
+        name: name.to_owned(),
+        label: label.to_owned(),
+        help: help.to_owned(),
+        value: form.get(name).to_owned(),
+        ..Input::default()
+    };
+    // The form works without suggestions.
+    let workers = visit.fetch_workers(SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
+    let labels: BTreeSet<String> =
+        workers.iter().flat_map(|worker| &worker.labels).map(|(key, value)| format!("{key}={value}")).collect();
+    let mut what = vec![input("name", "Name", "")];
+    what.extend(is_new.then(|| input("namespace", "Namespace", "").with_placeholder("default")));
+    what.push(match has_command {
+        true => input("command", "Command", "As in a shell: pipes, variables and several lines work.")
+            .with_kind(InputKind::Lines),
+        false => {
+            input("command", "Command", "Change this kind of action in the YAML tab.").with_kind(InputKind::Absent)
+        }
+    });
+    what.push(
+        input("description", "Description", "What it is for, and what to do when it fails. Addresses become links.")
+            .with_kind(InputKind::Lines),
+    );
+    let schedule = "Such as “every weekday at 8:30”, “every 15 minutes”, “on request”, or cron.";
+    let when = vec![
+        input("schedule", "Schedule", schedule)
+            .with_placeholder("As in the YAML tab")
+            .with_choices(schedule_words::EXAMPLES),
+        input("zone", "Time zone", "").with_choices(BTreeSet::from([visit.clock.name.as_str(), "UTC"])),
+    ];
+    let channels = visit.read_local(v1::ListChannelsRequest {}).await.unwrap_or_default().channels;
+    let how = vec![
+        input("worker", "Worker", "Labels that it must have, such as host=web1.")
+            .with_placeholder("Any")
+            .with_choices(labels.iter().take(SUGGESTED_LABELS_MAX as usize)),
+        input("limit", "Time limit", "A longer run is ended: 30m, 2h.").with_placeholder("Default"),
+        input("tries", "Tries", "With more than 1, a failed run is tried again.").with_placeholder("Default"),
+        input("channel", "Channel", "It hears of failures and of the recovery.")
+            .with_choices(channels.iter().map(|channel| &channel.name))
+            .with_kind(InputKind::Select)
+            .with_placeholder("Default"),
+    ];
+    vec![("What it does", what), ("When it runs", when), ("How it runs", how)]
+}
+
+/// Stores the task, unless another one has its name or it has changed since the form was shown.
+async fn save_task(visit: &PageRequest, key: &CsrfToken, draft: &Draft, task: Task) -> Result<Response, Problem> {
+    let redirect_to_task = |id: u64, message: &str, warnings: &[String]| {
+        visit.redirect(
+            &format!("{}tasks/{id}", visit.up),
+            warnings.is_empty(),
+            &format!("{message} {}", warnings.join(" ")),
+        )
+    };
+    let Some(old) = &draft.stored else {
+        let request = v1::SubmitRequest {
+            request: key.step_request_key("create"),
+            task: Some(task.to_message()),
+            late_ok: task.late_ok,
+            document: None,
+            advise: true,
+        };
+        let reply = visit.send(request).await?;
+        let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
+        return Ok(redirect_to_task(reply.id, &format!("{name} was created."), &reply.warnings));
+    };
+    let request = v1::ApplyRequest {
+        request: key.step_request_key("update"),
+        task: task_ref_by_id(old.id),
+        definition: Some(v1::apply_request::Definition::Spec(task.to_message())),
+        late_ok: task.late_ok,
+        generation: Some(draft.generation),
+        ..Default::default()
+    };
+    let reply = visit.send(request).await?;
+    let message = match reply.result() {
+        v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.",
+        v1::ApplyResult::Unchanged => "Nothing was changed.",
+        _ if reply.changed.is_empty() => "Saved.",
+        _ => &format!("Changed: {}.", reply.changed.join(", ")),
+    };
+    Ok(redirect_to_task(reply.task.unwrap_or_default().id, message, &reply.warnings))
+}
+
+async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
+    // The starts are known before the command is.
+    if lacks_action(&document) {
+        task_form::set(&mut document, name::ACTION_COMMAND, vec!["true".to_owned()]);
+    }
+    let spec = read_task(visit, document).await?.spec;
+    visit.access.check_call(Call::Submit, Some(&spec.namespace))?;
+    let clock = &visit.clock;
+    let meaning = describe_schedule_of(visit, &spec);
+    let explained = explain_schedule(
+        visit.transport(),
+        visit.access.principal,
+        spec,
+        Timestamp::from_millis(clock.now),
+        PREVIEW_STARTS_MAX,
+    )
+    .await?;
+    let times: Vec<i64> = explained.times.iter().map(|at| at.0.as_millis()).collect();
+    // One in spring and one in autumn.
+    let changes = explained.clock_changes.into_iter().take(2).map(|change| change.text);
+    Ok(Preview {
+        meaning,
+        starts: times.iter().map(|at| (clock.start_html(*at), clock.relative_html(*at))).collect(),
+        notes: describe_crowded_minute(visit, &times).await.into_iter().chain(changes).collect(),
+    })
+}
+
+/// Says if many tasks start together with the first of these times, within a day, and if the caller may know.
+async fn describe_crowded_minute(visit: &PageRequest, times: &[i64]) -> Option<String> {
+    let at = times.first().filter(|at| **at < visit.clock.now + DAY_MS && visit.is_allowed(Call::Minutes))?;
+    let from = at - at.rem_euclid(MINUTE_MS);
+    let reply = visit.fetch_minutes(from, from + MINUTE_MS).await.ok()?;
+    let starts: u64 = reply.ahead.iter().map(|minute| minute.expected).sum();
+    let estimated = if reply.estimated { " (estimated)" } else { "" };
+    (starts >= CROWDED_STARTS_MIN)
+        .then(|| format!("The minute of the first start has {} already{estimated}.", format_count(starts, "start")))
+}

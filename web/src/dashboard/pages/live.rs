@@ -1,0 +1,85 @@
+//! Live updates: one stream for each browser that signals only that something has changed. The page then loads itself again.
+
+use crate::backend::Backend;
+use crate::dashboard::components::{
+    renders::PageCache,
+    visit::{DashboardState, PageRequest, confirm_quorum},
+};
+use crate::problem::Problem;
+use axum::extract::State;
+use axum::http::request::Parts;
+use axum::response::sse::{Event, KeepAlive, Sse};
+use axum::response::{IntoResponse, Response};
+use futures::{FutureExt, StreamExt};
+use std::convert::Infallible;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio::task::unconstrained;
+use tokio::time::sleep;
+use tokio_stream::wrappers::WatchStream;
+
+/// Viewers are notified of changes at most this often.
+const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// Pages that take long are loaded less often: rendering takes at most a tenth of the time.
+const RENDER_TIME_FACTOR: u32 = 10;
+const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(30);
+/// Times on the pages grow old even if nothing changes.
+const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
+/// How often a node without changes checks for a quorum. A follower that is alone keeps its role, so it has no other way to notice.
+const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Counts changes until the node stops: at most one a second, whatever happens.
+pub(crate) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache>, changes: watch::Sender<u64>) {
+    let mut of_node = node.subscribe_to_changes();
+    let mut has_quorum = true;
+    loop {
+        tokio::select! {
+            () = node.wait_for_shutdown() => return,
+            change = of_node.next() => if change.is_none() {
+                return;
+            },
+            () = wait_for_quorum_change(&*node, &renders, &mut has_quorum) => {}
+            () = sleep(IDLE_REFRESH_INTERVAL) => {}
+        }
+        // Everything up to here is in the pages that are rendered from now on.
+        while let Some(change) = unconstrained(of_node.next()).now_or_never() {
+            let Some(()) = change else { return };
+        }
+        changes.send_modify(|changes| *changes += 1);
+        let pause = renders.last_render_time().saturating_mul(RENDER_TIME_FACTOR);
+        tokio::select! {
+            () = node.wait_for_shutdown() => return,
+            () = sleep(pause.clamp(NOTIFY_INTERVAL_MIN, NOTIFY_INTERVAL_MAX)) => {}
+        }
+    }
+}
+
+/// Waits until the quorum is lost or back, or until a page wrongly shows that it is lost.
+async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quorum: &mut bool) {
+    loop {
+        sleep(QUORUM_CHECK_INTERVAL).await;
+        let had_quorum = std::mem::replace(has_quorum, confirm_quorum(node).await);
+        let has_doubt = renders.take_rendered_without_quorum_flag();
+        if *has_quorum != had_quorum || *has_quorum && has_doubt {
+            return;
+        }
+    }
+}
+
+/// Notifies a browser of changes until its login ends.
+pub(crate) async fn stream_events(State(ui): State<DashboardState>, parts: Parts) -> Result<Response, Problem> {
+    let visit = PageRequest::authenticate(ui.clone(), parts).await?;
+    let (node, principal) = (ui.node.clone(), visit.access.principal);
+    let end = async move {
+        tokio::select! {
+            () = node.wait_for_token_end(principal) => {}
+            () = node.wait_for_shutdown() => {}
+        }
+    };
+    let changes = WatchStream::new(ui.changes);
+    let events = changes.map(|change| Ok::<_, Infallible>(Event::default().data(change.to_string())));
+    let events = Sse::new(events.take_until(Box::pin(end))).keep_alive(KeepAlive::default());
+    // Without this header, reverse proxies would buffer the events.
+    Ok(([("x-accel-buffering", "no")], events).into_response())
+}

@@ -1,0 +1,67 @@
+//! The queues of applications.
+
+use crate::dashboard::components::{
+    fields::Fields,
+    format::{Html, format_duration, format_number, link},
+    renders::PageContent,
+    search::runs_filter,
+    sorting::{ROWS_PER_PAGE, cursor_link},
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::v1;
+
+#[derive(Template)]
+#[template(path = "queues.html")]
+struct Page {
+    may_settle: bool,
+    rows: Vec<Row>,
+    more: Html,
+}
+
+struct Row {
+    queue: v1::Queue,
+    /// Namespace and name as one word, for forms.
+    item: String,
+    link: String,
+    /// The counters, each with its column and its HTML.
+    counts: [(&'static str, Html); 4],
+    oldest: String,
+}
+
+pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+    let request =
+        v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor: visit.query.get("cursor").to_owned(), namespace: None };
+    let reply = visit.read_local(request).await?;
+    let page = Page {
+        may_settle: visit.is_allowed(Call::SettleQueue),
+        rows: reply.queues.into_iter().map(|queue| build_row(visit, queue)).collect(),
+        more: cursor_link(&visit.query, "queues", &reply.cursor, "Next page"),
+    };
+    PageContent::new("Queues", &page)
+}
+
+fn build_row(visit: &PageRequest, queue: v1::Queue) -> Row {
+    let runs = runs_filter(&queue.namespace, &queue.name);
+    let count = |count: u64, state: &str| {
+        Html(match count {
+            0 => count.to_string(),
+            _ => link(&runs.with("state", state).to_url("runs"), &format_number(count)),
+        })
+    };
+    let age = |due: i64| format_duration(visit.clock.now.abs_diff(due));
+    Row {
+        item: Fields::default().with(&queue.namespace, &queue.name).to_query(),
+        link: runs.to_url("runs"),
+        counts: [
+            ("scheduled", Html(format_number(queue.scheduled))),
+            ("waiting", count(queue.waiting, "pending")),
+            ("running", count(queue.running, "running")),
+            ("failed", count(queue.failed, "failed")),
+        ],
+        oldest: queue.oldest_unix_ms.map(age).unwrap_or_default(),
+        queue,
+    }
+}

@@ -1,0 +1,362 @@
+//! One run: why it failed, the end of its output, and how it differs from the last one that finished.
+
+use crate::dashboard::components::{
+    fields::Fields,
+    format::{Html, escape, format_count, format_duration, link, state_badge},
+    items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label},
+    output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id},
+    renders::PageContent,
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::show::{format_memory, format_run_id};
+use sched_proto::v1::explain_request::Subject;
+use sched_proto::v1::{self, RunState};
+
+/// Attempts with a link. A run can have hundreds.
+const ATTEMPTS_MAX: u32 = 10;
+/// Failed runs that a failure is compared with.
+const COMPARED_FAILURES_MAX: u32 = 100;
+
+#[derive(Template)]
+#[template(path = "run.html")]
+struct Page {
+    up: String,
+    run: RunRow,
+    reason: String,
+    summary: String,
+    lines: Vec<String>,
+    /// Action and label of each button.
+    buttons: Vec<(&'static str, &'static str)>,
+    may_run_again: bool,
+    neighbours: Html,
+    attempt: u32,
+    /// Text to find in the output.
+    find: String,
+    /// Address of the whole output.
+    file: String,
+    output_note: String,
+    output_links: Html,
+    has_output: bool,
+    is_end: bool,
+    /// Source of new output while the run is in progress.
+    follow: String,
+    output: String,
+    no_output: &'static str,
+    facts: Vec<DetailRow>,
+    result: String,
+    /// Its children, by worker.
+    children: Vec<DetailRow>,
+    success: Html,
+    differences: Vec<DetailRow>,
+}
+
+/// A name with its value.
+type DetailRow = (String, Html);
+
+pub(crate) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, Problem> {
+    let id = parse_run_id(run)?;
+    let (reply, newest, success, failed, lines) = tokio::try_join!(
+        fetch_run(visit, id),
+        visit.fetch_newest_runs(Some(id.task), &[], 1),
+        visit.fetch_newest_runs(Some(id.task), &[RunState::Finished], 1),
+        visit.fetch_newest_runs(Some(id.task), &[RunState::Failed], COMPARED_FAILURES_MAX),
+        visit.explain(Subject::Run(id)),
+    )?;
+    let run = reply.run.unwrap_or_default();
+    let state = run.state();
+    let is_over = matches!(state, RunState::Finished | RunState::Failed | RunState::Terminated);
+    let query = &visit.query;
+    let attempt = query.get("attempt").parse().ok().filter(|attempt| *attempt > 0).unwrap_or(run.attempts_count);
+    let is_newest = attempt == run.attempts_count;
+    // Output comes through the leader.
+    let read = match run.attempts_count > 0 && visit.is_confirmed {
+        true => fetch_output_excerpt(visit, id, attempt, Window::from_query(query)).await,
+        false => None,
+    };
+    let has_worker = read.is_some();
+    // The record keeps the end of the newest attempt.
+    let output = read.or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail))).unwrap_or_default();
+    let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
+    let differences = success.as_ref().map(|success| diff_with_last_success(visit, &run, success)).unwrap_or_default();
+
+    let file = format!("{}runs/{}/output?attempt={attempt}", visit.up, format_run_id(id));
+    let is_followed = !is_over && has_worker && is_newest && output.window == Window::End;
+    let page = Page {
+        up: visit.up.clone(),
+        run: RunRow::new(visit, &run),
+        reason: run.reason.clone(),
+        summary: summary(visit, &run),
+        lines: match state {
+            RunState::Failed => vec![describe_other_failures(visit, &run, &failed)],
+            // The reason is enough.
+            _ if is_over => Vec::new(),
+            _ => lines,
+        },
+        may_run_again: !run.params.is_empty() && visit.is_allowed(Call::Trigger),
+        buttons: buttons(visit, &run),
+        // The numbers next to a parent or a child are those of children.
+        neighbours: Html(match run.parent {
+            Some(parent) => format!("parent: {}", run_link(visit, parent)),
+            None if run.children.is_some() => String::new(),
+            None => neighbour_links(visit, id, newest.first(), success.as_ref()),
+        }),
+        attempt,
+        find: query.get("find").to_owned(),
+        output_note: describe_excerpt(&output, has_worker),
+        output_links: Html(output_links(&run, attempt, &output)),
+        has_output: !output.lines.is_empty() || is_followed,
+        is_end: matches!(output.window, Window::End | Window::Before(_)),
+        follow: match is_followed {
+            true => format!("{file}&lines=1&from={}", output.end_offset),
+            false => String::new(),
+        },
+        file,
+        output: output.to_html(attempt, &visit.clock),
+        no_output: match output.window {
+            _ if run.attempts_count == 0 => "It has not started yet.",
+            _ if !has_worker => "The worker that has the output does not answer.",
+            Window::End => "There is no output.",
+            Window::Search(..) => "",
+            _ => "The worker has dropped this part of the output.",
+        },
+        facts: build_detail_rows(visit, &run),
+        children: fetch_child_rows(visit, &run).await?,
+        result: String::from_utf8_lossy(&reply.result).into_owned(),
+        success: Html(success.and_then(|success| success.id).map(|id| run_link(visit, id)).unwrap_or_default()),
+        differences,
+    };
+    PageContent::new(&page.run.id, &page)
+}
+
+fn run_link(visit: &PageRequest, run: v1::RunId) -> String {
+    let run = format_run_id(run);
+    link(&format!("{}runs/{run}", visit.up), &run)
+}
+
+/// Returns a row for each child of a run.
+async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<DetailRow>, Problem> {
+    let mut request = v1::ListRunsRequest {
+        parent: run.id,
+        limit: sched_proto::limits::PAGE_ITEMS_MAX,
+        ..v1::ListRunsRequest::default()
+    };
+    let mut rows = Vec::new();
+    if run.children.is_none() {
+        return Ok(rows);
+    }
+    loop {
+        let page = visit.read_local(request.clone()).await?;
+        rows.extend(page.runs.iter().map(|child| {
+            let (link, state) = (run_link(visit, child.id.unwrap_or_default()), child.state());
+            let state = state_badge(&run_state_label(state), run_state_class(state));
+            (child.worker.clone(), Html(format!("{link} {state} {}", escape(&child.reason))))
+        }));
+        if page.cursor.is_empty() {
+            return Ok(rows);
+        }
+        request.cursor = page.cursor;
+    }
+}
+
+/// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
+async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
+    let request = v1::GetRunRequest { run: Some(run) };
+    let reply = visit.read_local(request).await?;
+    if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
+        && let Ok(newer) = visit.send(request).await
+    {
+        return Ok(newer);
+    }
+    Ok(reply)
+}
+
+/// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
+fn describe_other_failures(visit: &PageRequest, run: &v1::Run, failed: &[v1::Run]) -> String {
+    let others: Vec<&v1::Run> = failed.iter().filter(|other| other.id != run.id).collect();
+    let Some(oldest) = others.last() else {
+        return "No other run in the history of this task has failed.".to_owned();
+    };
+    format!(
+        "{} of this task failed since {}, {} for the same reason.",
+        format_count(others.len() as u64, "other run"),
+        visit.clock.format_short(oldest.scheduled_at_unix_ms),
+        others.iter().filter(|other| other.reason == run.reason).count()
+    )
+}
+
+fn summary(visit: &PageRequest, run: &v1::Run) -> String {
+    let mut parts = vec![format!("Due {}", visit.clock.format_short(run.scheduled_at_unix_ms))];
+    if run.attempts_count > 0 {
+        parts.push(format_count(run.attempts_count.into(), "attempt"));
+    }
+    parts.extend(run_duration_ms(visit, run).map(format_duration));
+    if !run.worker.is_empty() {
+        parts.push(format!("on {}", run.worker));
+    }
+    format!("{}.", parts.join(", "))
+}
+
+fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static str)> {
+    match run.state() {
+        RunState::Failed | RunState::Terminated if visit.is_allowed(Call::Retry) && run.parent.is_none() => {
+            vec![("retry", "Retry")]
+        }
+        RunState::Pending | RunState::Assigned | RunState::Running
+            if visit.is_allowed(Call::Cancel) && !run.cancelling =>
+        {
+            vec![("cancel", "Cancel…")]
+        }
+        RunState::Lost if visit.is_allowed(Call::Resolve) => {
+            vec![("failed", "It has failed"), ("finished", "It has finished"), ("again", "Start it again")]
+        }
+        _ => Vec::new(),
+    }
+}
+
+/// Returns links to the runs before and after, and to the last one that finished.
+fn neighbour_links(visit: &PageRequest, run: v1::RunId, newest: Option<&v1::Run>, success: Option<&v1::Run>) -> String {
+    let of = |number: u64| format!("{}runs/{}:{number}", visit.up, run.task);
+    let mut links = Vec::new();
+    if run.number > 1 {
+        links.push(link(&of(run.number - 1), &format!("‹ Run {}", run.number - 1)));
+    }
+    if newest.and_then(|newest| newest.id).is_some_and(|newest| run.number < newest.number) {
+        links.push(link(&of(run.number + 1), &format!("Run {} ›", run.number + 1)));
+    }
+    if let Some(success) = success.and_then(|success| success.id) {
+        links.push(link(&of(success.number), &format!("Last success: run {}", success.number)));
+    }
+    links.join(" ")
+}
+
+/// Says what a search has found, and why a page has only the end of the output.
+fn describe_excerpt(output: &OutputExcerpt, has_worker: bool) -> String {
+    let found = format_count(output.lines.len() as u64, "matching line");
+    match output.window {
+        Window::Search(..) if output.is_tail => format!("{found} in the end of the output. The rest is out of reach."),
+        Window::Search(..) if output.has_more => format!("{found} so far."),
+        Window::Search(..) => format!("{found}."),
+        _ if !output.is_tail || output.lines.is_empty() => String::new(),
+        _ if has_worker => {
+            "This is the end of the output. Its worker is not connected, or has deleted the rest.".to_owned()
+        }
+        _ => "This is the end of the output. Its worker did not answer in time; reload to ask again.".to_owned(),
+    }
+}
+
+fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt) -> String {
+    let newest = run.attempts_count;
+    let mut parts = Vec::new();
+    if newest > 1 {
+        let attempts = (newest.saturating_sub(ATTEMPTS_MAX) + 1..=newest).map(|number| match number == attempt {
+            true => format!("<b>{number}</b>"),
+            false => link(&format!("?attempt={number}"), &number.to_string()),
+        });
+        parts.push(format!("Attempt {}", attempts.collect::<Vec<_>>().join(" ")));
+    }
+    let query = Fields::default().with("attempt", &attempt.to_string());
+    let onward = query.with("from", &output.end_offset.to_string());
+    let mut add = |query: &Fields, text: &str| parts.push(link(&query.to_url(""), text));
+    if let Window::Search(_, text) = &output.window {
+        if output.has_more {
+            add(&onward.with("find", text), "Continue the search");
+        }
+        add(&query, "All lines");
+    } else if !output.is_tail {
+        let first = output.lines.front().map_or(output.end_offset, |line| line.offset);
+        if first > 0 {
+            add(&query.with("from", "0"), "Start");
+            add(&query.with("before", &first.to_string()), "Earlier");
+        }
+        if output.has_more {
+            add(&onward, "Later");
+        }
+        if output.window != Window::End {
+            add(&query, "End");
+        }
+    }
+    parts.join(" ")
+}
+
+fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
+    let clock = &visit.clock;
+    let time = |at: Option<i64>| at.map(|at| clock.exact_html(at).0).unwrap_or_default();
+    let origin = match run.origin() {
+        v1::RunOrigin::Manual => "a request",
+        v1::RunOrigin::CatchUp => "a catch-up",
+        v1::RunOrigin::Backfill => "a backfill",
+        v1::RunOrigin::Unspecified | v1::RunOrigin::Schedule | v1::RunOrigin::After => "",
+    };
+    let needs: Vec<String> = run.needs.iter().map(|needed| run_link(visit, *needed)).collect();
+    let texts = [
+        ("Due", clock.exact_html(run.scheduled_at_unix_ms).0),
+        ("Started", time(run.started_at_unix_ms)),
+        ("Ended", time(run.ended_at_unix_ms)),
+        ("Waits until", time(run.delayed_until_unix_ms)),
+        ("Late", format_lateness(run)),
+        ("Needs", needs.join(" ")),
+        ("Exit code", run.exit_code.map(|code| code.to_string()).unwrap_or_default()),
+        ("Progress", format_progress(run)),
+        ("Queue", escape(run.queue.as_deref().unwrap_or_default())),
+        ("Caused by", origin.to_owned()),
+        ("Follows", run.follows.map(format_run_id).unwrap_or_default()),
+        ("Usually", run.usual_ms.map(format_duration).unwrap_or_default()),
+        ("Definition", format!("generation {}", run.generation)),
+    ];
+    let texts = texts.into_iter().filter(|(_, text)| !text.is_empty());
+    let mut facts: Vec<_> = texts.map(|(name, text)| (name.to_owned(), text)).collect();
+    if let Some(usage) = run.usage {
+        facts.push(("Processor time".to_owned(), format_duration(usage.cpu_ms)));
+        facts.push(("Peak memory".to_owned(), format_memory(usage.memory_peak_bytes)));
+    }
+    let first = (run.attempts_count as usize).saturating_sub(run.attempts.len());
+    for (number, attempt) in (first + 1..).zip(&run.attempts) {
+        let end = match attempt.ended() {
+            v1::AttemptEnd::Unspecified => "under way".to_owned(),
+            end => end.as_str_name().trim_start_matches("ATTEMPT_END_").to_lowercase().replace('_', " "),
+        };
+        let value = format!("{}, {}, {end}", clock.short_html(attempt.assigned_at_unix_ms), escape(&attempt.worker));
+        facts.push((format!("Attempt {number}"), value));
+    }
+    facts.extend(run.params.iter().map(|param| (param.key.clone(), escape(&param.value))));
+    facts.into_iter().map(|(name, value)| (name, Html(value))).collect()
+}
+
+/// Returns the differences from the task's last finished run.
+fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<DetailRow> {
+    let ran = |run: &v1::Run| run_duration_ms(visit, run).map(format_duration).unwrap_or_default();
+    let params = |run: &v1::Run| {
+        let params = run.params.iter().map(|param| format!("{}={}", param.key, param.value));
+        params.collect::<Vec<_>>().join(" ")
+    };
+    let pairs = [
+        ("Definition", success.generation.to_string(), run.generation.to_string()),
+        ("Worker", success.worker.clone(), run.worker.clone()),
+        ("Ran for", ran(success), ran(run)),
+        ("Parameters", params(success), params(run)),
+    ];
+    let different = pairs.into_iter().filter(|(_, then, now)| then != now);
+    let shown = |text: &str| {
+        if text.is_empty() { "none".to_owned() } else { escape(text) }
+    };
+    different.map(|(name, then, now)| (name.to_owned(), Html(format!("{} → {}", shown(&then), shown(&now))))).collect()
+}
+
+/// Returns the progress of a run, as HTML.
+fn format_progress(run: &v1::Run) -> String {
+    let Some(progress) = &run.progress else {
+        return String::new();
+    };
+    let message = escape(&progress.message);
+    match progress.percent {
+        Some(percent) => {
+            format!(
+                "<progress max=\"100\" value=\"{percent}\" aria-label=\"Progress\"></progress> {percent} % {message}"
+            )
+        }
+        None => message,
+    }
+}

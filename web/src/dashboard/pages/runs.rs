@@ -1,0 +1,187 @@
+//! The list of runs. Those that may need an action are grouped by what happened to them, so that a task that runs every minute does not
+//! hide one that runs every night.
+
+use crate::dashboard::components::{
+    fields::Fields,
+    format::{Html, ViewerClock, format_count, format_number, link, name_first},
+    items::{RunRow, run_duration_ms, task_name_of_run},
+    renders::PageContent,
+    search::{build_runs_request, effective_since, group_hash, normalized_reason},
+    sorting::{ROWS_PER_PAGE, Sorting, cursor_link},
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1::{self, RunState};
+use std::collections::{BTreeSet, HashMap};
+
+/// Runs shown for each group, until one group is chosen.
+const ROWS_MAX: usize = 10;
+/// Groups that are shown; the largest come first.
+const GROUPS_MAX: usize = 50;
+
+/// Groups that are open at first.
+const OPEN_GROUPS_MAX: usize = 3;
+/// Tasks that the line of a group names.
+const NAMED_TASKS_MAX: usize = 3;
+
+/// The query parameter that the tabs set.
+const FILTER_FIELD: &str = "state";
+/// Value and label of each tab.
+const FILTER_TABS: [(&str, &str); 7] = [
+    ("", "All"),
+    ("failed", "Failed"),
+    ("running", "Running"),
+    ("pending", "Waiting"),
+    ("finished", "Finished"),
+    ("terminated", "Cancelled"),
+    ("lost", "Lost"),
+];
+
+#[derive(Template)]
+#[template(path = "runs.html")]
+struct Page {
+    since: String,
+    until: String,
+    query: Fields,
+    sorting: Sorting,
+    count: String,
+    filter: String,
+    /// A page has either rows or groups.
+    rows: Vec<RunRow>,
+    groups: Vec<RunsWithSameReason>,
+    more: Html,
+}
+
+/// Runs with the same reason.
+struct RunsWithSameReason {
+    hash: String,
+    count: String,
+    reason: String,
+    tasks: String,
+    span: Html,
+    has_all: bool,
+    all: &'static str,
+    all_label: String,
+    runs: Vec<RunRow>,
+    more: Html,
+}
+
+pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+    let (fields, clock) = (&visit.query, &visit.clock);
+    let sorting = Sorting::new("runs", fields);
+    let mut request = build_runs_request(fields, clock)?;
+    let is_grouped = request.states().any(|state| state != RunState::Finished);
+    if !is_grouped && sorting.column.is_empty() {
+        request.limit = ROWS_PER_PAGE;
+    }
+    let since = request.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
+    let mut filter = fields.with("reason", "").with("since", &since);
+    if !fields.has("until") {
+        // Newer runs are not included.
+        filter = filter.with("until", &clock.now.to_string());
+    }
+    let v1::ListRunsReply { mut runs, cursor } = visit.read_local(request).await?;
+    match sorting.column.as_str() {
+        "task" => sorting.sort(&mut runs, |run| run.task_name.clone()),
+        "due" => sorting.sort(&mut runs, |run| Some(run.scheduled_at_unix_ms)),
+        "late" => sorting.sort(&mut runs, |run| run.late_ms),
+        "ran" => sorting.sort(&mut runs, |run| run_duration_ms(visit, run)),
+        _ => {}
+    }
+    let (groups, mut count) = if is_grouped { group_by_reason(visit, &runs) } else { Default::default() };
+    let (shown, more) = if is_grouped {
+        (&[][..], cursor_link(fields, "runs", &cursor, "Older runs"))
+    } else {
+        sorting.page(&runs, &cursor)
+    };
+    let is_whole = cursor.is_empty() && !fields.has("cursor");
+    if !is_whole && (is_grouped || !sorting.column.is_empty()) {
+        let verb = if is_grouped { "grouped" } else { "sorted" };
+        count += &format!(" Only {} runs are {verb} at a time.", format_number(PAGE_ITEMS_MAX.into()));
+    }
+    let page = Page {
+        since: format_time_filter(effective_since(fields), clock),
+        until: format_time_filter(fields.get("until"), clock),
+        query: fields.clone(),
+        sorting,
+        count,
+        filter: filter.to_query(),
+        rows: shown.iter().map(|run| RunRow::new(visit, run)).collect(),
+        groups,
+        more,
+    };
+    PageContent::new("Runs", &page)
+}
+
+/// Returns the largest groups, and a sentence that counts all.
+fn group_by_reason(visit: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
+    let (chosen, state) = (visit.query.get("reason"), visit.query.get("state"));
+    let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
+    for run in runs {
+        groups.entry(group_hash(run)).or_default().push(run);
+    }
+    groups.retain(|hash, _| chosen.is_empty() || hash == chosen);
+    let runs: Vec<&v1::Run> = groups.values().flatten().copied().collect();
+    let tasks: BTreeSet<u64> = runs.iter().filter_map(|run| Some(run.id?.task)).collect();
+    let word = FILTER_TABS.iter().find(|(value, _)| *value == state).map_or("", |(_, word)| *word);
+    let count = format!(
+        "{} of {}, {}.",
+        format_count(runs.len() as u64, &format!("{} run", word.to_lowercase())),
+        format_count(tasks.len() as u64, "task"),
+        format_count(groups.len() as u64, "reason")
+    );
+    let mut groups: Vec<_> = groups.into_iter().collect();
+    // The hash decides between equals, so that nothing moves.
+    groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
+    let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(visit, hash, runs));
+    (largest.collect(), count)
+}
+
+/// Returns a filter as people read it.
+fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
+    text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
+}
+
+/// Names the first tasks. Jobs without a name count once for each function.
+fn name_tasks(runs: &[&v1::Run]) -> String {
+    let title = |run: &v1::Run| run.job_title.clone().filter(|_| run.task_name.is_none());
+    let tasks: BTreeSet<_> = runs.iter().map(|run| title(run).unwrap_or_else(|| task_name_of_run(run))).collect();
+    name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX)
+}
+
+fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSameReason {
+    let clock = &visit.clock;
+    let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
+    let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
+    // A group is never empty, and all its runs have the same state and reason.
+    let state = runs[0].state();
+    let size = format_number(runs.len() as u64);
+    let (all, label) = match state {
+        RunState::Failed | RunState::Terminated => ("all retry", format!("Retry {size}")),
+        RunState::Pending | RunState::Assigned | RunState::Running => ("all cancel", format!("Cancel {size}…")),
+        _ => ("", String::new()),
+    };
+    let shown = if visit.query.get("reason") == hash { runs.len() } else { ROWS_MAX.min(runs.len()) };
+    let rest = (runs.len() - shown) as u64;
+    RunsWithSameReason {
+        hash: hash.to_owned(),
+        count: size,
+        reason: normalized_reason(runs[0]),
+        tasks: name_tasks(runs),
+        span: clock.range_html(first, last),
+        has_all: runs.len() > 1 && !all.is_empty() && visit.is_allowed(Call::Retry),
+        all,
+        all_label: label,
+        runs: runs[..shown].iter().map(|run| RunRow::new(visit, run)).collect(),
+        more: Html(match rest {
+            0 => String::new(),
+            rest => link(
+                &visit.query.with("reason", hash).to_url("runs"),
+                &format!("and {}", format_count(rest, "more run")),
+            ),
+        }),
+    }
+}

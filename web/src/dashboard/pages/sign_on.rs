@@ -1,0 +1,219 @@
+//! Logging in and out: with a one-time token, or at `/sign-on/PROVIDER`, which sends a browser to an identity provider and receives it back.
+//!
+//! Each provider has its own address, so that one provider cannot pass off another's code as its own (RFC 9700, 4.4).
+
+use crate::backend::{InProcessTransport, SignOnGoal};
+use crate::dashboard::components::{
+    assets::{self, respond},
+    calls::{RETRY_TIMEOUT, retry_until},
+    fields::Fields,
+    renders::render_template,
+    session::{
+        self, CsrfToken, base_path, redirect, request_host, safe_redirect_target, secret_cookie, session_cookie_name,
+        set_authorization_from_cookie, set_bearer_token, to_request_key, with_cookie, with_session,
+    },
+    visit::{DashboardState, confirm_quorum, read_form},
+};
+use crate::problem::Problem;
+use askama::Template;
+use axum::body::Body;
+use axum::extract::{Path, State};
+use axum::http::request::Parts;
+use axum::http::{HeaderMap, StatusCode, Uri, header};
+use axum::response::{IntoResponse, Response};
+use sched_core::limits::{SESSION_LIFETIME_MS, SIGN_ON_STEP_MS_MAX};
+use sched_proto::rpc::UnaryRpc;
+use sched_proto::v1::{FailureKind, LoginRequest, LogoutRequest};
+use sched_trust::{Secret, Token};
+use tokio::time::Instant;
+
+/// A longer link to the first page would not fit a cookie.
+const TARGET_BYTES_MAX: usize = 1024;
+
+/// Returns the address to which a provider sends browsers back. `host` stands in for an empty `web_url`.
+pub fn sign_on_url(web_url: &str, host: &str, provider: &str) -> String {
+    match web_url {
+        "" => format!("https://{host}/sign-on/{provider}"),
+        url => format!("{url}/sign-on/{provider}"),
+    }
+}
+
+pub(crate) async fn handle(
+    State(ui): State<DashboardState>,
+    Path(provider): Path<String>,
+    mut parts: Parts,
+) -> Response {
+    confirm_quorum(&*ui.node).await;
+    let query = Fields::from_query(&parts.uri);
+    let step = if !query.has("code") && !query.has("error") {
+        begin(&ui, &parts, &provider, &query).await
+    } else {
+        finish(&ui, &mut parts, &provider, &query).await
+    };
+    let response = step.unwrap_or_else(|problem| {
+        let text = format!("The sign-on failed: {}", problem.failure.message);
+        LoginPage { up: "../", ..LoginPage::new(&ui, query.get("to"), &text) }.respond(problem.status)
+    });
+    ([(header::CACHE_CONTROL, "no-store")], response).into_response()
+}
+
+async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
+    let host = request_host(parts).ok_or_else(|| Problem::malformed("host", "the request names no host"))?;
+    let back = sign_on_url(ui.node.public_url(), host.as_str(), provider);
+    // The cookie must belong to the host to which the browser comes back. `moved` ends the circle behind a proxy that changes the host.
+    let is_elsewhere = Uri::try_from(&back).is_ok_and(|back| back.host() != Some(host.host()));
+    if is_elsewhere && !query.has("moved") && ui.node.sign_on().providers().iter().any(|name| name == provider) {
+        return Ok(redirect(&query.with("moved", "1").to_url(&back)));
+    }
+    let goal = match (query.get("for"), query.get("to")) {
+        ("schedcli", _) => SignOnGoal::CommandLine,
+        (_, to) if to.len() > TARGET_BYTES_MAX => SignOnGoal::Page(String::new()),
+        (_, to) => SignOnGoal::Page(to.to_owned()),
+    };
+    let (url, ticket) = ui.node.sign_on().begin(parts, provider, back, goal).await?;
+    let root = base_path(&*ui.node, parts);
+    Ok(with_cookie(
+        redirect(&url),
+        secret_cookie(&ticket_cookie_name(&root), &root, &ticket, SIGN_ON_STEP_MS_MAX / 1000),
+    ))
+}
+
+async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
+    let root = base_path(&*ui.node, parts);
+    let ticket = session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
+    // The page was loaded a second time.
+    if ticket.is_empty() && set_authorization_from_cookie(parts, &root) {
+        return Ok(redirect("../ui/now"));
+    }
+    let code = match query.get("error") {
+        "" => Ok(query.get("code")),
+        error => Err(format!("the provider answers {error:.50} {:.300}", query.get("error_description"))),
+    };
+    let service = ui.node.sign_on();
+    let response = match service.finish(parts, provider, &ticket, (query.get("state"), code)).await? {
+        (token, SignOnGoal::Page(to)) => {
+            with_session(redirect(&format!("../{}", safe_redirect_target(&to))), &root, &token)
+        }
+        (token, SignOnGoal::CommandLine) => {
+            let command = &format!("echo {} | schedcli login {}", *token.to_text(), service.client_address());
+            LoginPage { up: "../", command, ..LoginPage::new(ui, "", "") }.respond(StatusCode::OK)
+        }
+    };
+    Ok(with_cookie(response, secret_cookie(&ticket_cookie_name(&root), &root, "", 0)))
+}
+
+fn ticket_cookie_name(root: &str) -> String {
+    format!("{}-sign-on", session_cookie_name(root))
+}
+
+#[derive(Template)]
+#[template(path = "login.html")]
+struct LoginPage<'a> {
+    /// Relative path to the root of the node.
+    up: &'a str,
+    problem: &'a str,
+    /// Page to show afterwards.
+    to: &'a str,
+    providers: Vec<String>,
+    /// The command that logs `schedcli` in, instead of the ways to log in.
+    command: &'a str,
+}
+
+impl<'a> LoginPage<'a> {
+    fn new(ui: &DashboardState, to: &'a str, problem: &'a str) -> Self {
+        Self { up: "", problem, to: safe_redirect_target(to), providers: ui.node.sign_on().providers(), command: "" }
+    }
+
+    fn sign_on_link(&self, provider: &str) -> String {
+        Fields::default().with("to", self.to).to_url(&format!("{}sign-on/{provider}", self.up))
+    }
+
+    fn respond(&self, status: StatusCode) -> Response {
+        render_template(self)
+            .map(|page| respond(status, &HeaderMap::new(), assets::HTML_CONTENT_TYPE, page))
+            .into_response()
+    }
+}
+
+/// Shows the login page.
+pub(crate) async fn show_login_form(State(ui): State<DashboardState>, uri: Uri) -> Response {
+    confirm_quorum(&*ui.node).await;
+    let fields = Fields::from_query(&uri);
+    LoginPage::new(&ui, fields.get("to"), "").respond(StatusCode::OK)
+}
+
+/// Exchanges a one-time token for a session.
+pub(crate) async fn log_in(
+    State(ui): State<DashboardState>,
+    mut parts: Parts,
+    body: Body,
+) -> Result<Response, Problem> {
+    let form = read_form(body).await?;
+    let to = form.get("to");
+    match exchange_login_token_for_session(&ui, &mut parts, form.get("token")).await {
+        Ok(token) => Ok(with_session(redirect(safe_redirect_target(to)), &base_path(&*ui.node, &parts), &token)),
+        Err(problem) => Ok(LoginPage::new(&ui, to, &problem.failure.message).respond(problem.status)),
+    }
+}
+
+async fn exchange_login_token_for_session(
+    ui: &DashboardState,
+    parts: &mut Parts,
+    given: &str,
+) -> Result<Token, Problem> {
+    let refused = |problem: String| Problem::new(FailureKind::Unauthenticated, problem);
+    let one_time: Token = given.parse().map_err(|problem: sched_trust::TokenError| refused(problem.to_string()))?;
+    if !set_bearer_token(parts, &one_time.to_text()) {
+        return Err(refused("this is not a token".to_owned()));
+    }
+    let secret = Secret::generate().map_err(|error| Problem::new(FailureKind::Internal, error.to_string()))?;
+    let request = LoginRequest {
+        request: to_request_key(format!("login-{:032x}", rand::random::<u128>())),
+        secret_sha256: secret.hash().0.to_vec().into(),
+        lifetime_ms: Some(SESSION_LIFETIME_MS),
+    };
+    let id = call_with_retries(ui, parts, request).await?.token.map_or(0, |token| token.id);
+    Ok(Token::new(one_time.cluster, id, secret))
+}
+
+/// Ends a session on all nodes. This browser forgets it in any case.
+pub(crate) async fn log_out(
+    State(ui): State<DashboardState>,
+    mut parts: Parts,
+    body: Body,
+) -> Result<Response, Problem> {
+    let root = base_path(&*ui.node, &parts);
+    // The token of `schedcli ui` is not a session, and stays.
+    let is_session = set_authorization_from_cookie(&mut parts, &root);
+    let form = read_form(body).await?;
+    CsrfToken::from_form(&parts.headers, &form)?;
+    let ended = if is_session { revoke_session(&ui, &parts).await } else { Ok(()) };
+    let response = match ended {
+        Ok(()) => redirect("login"),
+        Err(problem) => {
+            let text = "You are logged out here, but the session could not be ended for others who may have its cookie";
+            LoginPage::new(&ui, "", &format!("{text}: {}", problem.failure.message)).respond(problem.status)
+        }
+    };
+    Ok(with_cookie(response, secret_cookie(session_cookie_name(&root), &root, "", 0)))
+}
+
+/// Repeats a call while the cluster cannot serve it. Each try has the same request key, so the call takes effect once.
+async fn call_with_retries<R: UnaryRpc + Clone>(
+    ui: &DashboardState,
+    parts: &Parts,
+    message: R,
+) -> Result<R::Reply, Problem> {
+    retry_until(Instant::now() + RETRY_TIMEOUT, || InProcessTransport::new(&ui.node, parts).unary(message.clone()))
+        .await
+}
+
+/// Revokes the token of a session.
+async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
+    let request = LogoutRequest { request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())) };
+    match call_with_retries(ui, parts, request).await {
+        // It was revoked already, perhaps by a try whose answer was lost.
+        Err(problem) if !problem.has_kind(FailureKind::Unauthenticated) => Err(problem),
+        _ => Ok(()),
+    }
+}

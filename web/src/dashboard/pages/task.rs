@@ -1,0 +1,264 @@
+//! One task: whether it is well, its last and next run, and what it does. Then its durations, history and definition.
+
+use crate::dashboard::components::{
+    charts::{DAY_MS, Occurrence, draw_durations},
+    format::{Html, ViewerClock, escape, format_duration, link_addresses},
+    items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id},
+    renders::PageContent,
+    run_form::RunForm,
+    task_form::{shell_script, to_document, to_yaml},
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::Timestamp;
+use sched_core::call::Call;
+use sched_core::task::{catch_panic, compile_schedule};
+use sched_core::text::mask_passwords;
+use sched_document::name;
+use sched_proto::action::Action;
+use sched_proto::show::{State, decode_task_spec, format_action, format_run_id};
+use sched_proto::v1::explain_request::Subject;
+use sched_proto::v1::{self, LedgerFact, RunState};
+
+/// Runs that are drawn.
+const RUNS_MAX: u32 = 50;
+/// Runs and lines of the ledger that are listed.
+const HISTORY_LINES_MAX: usize = 20;
+/// Runs under way that the top of the page names.
+const RUNS_UNDER_WAY_MAX: usize = 2;
+/// Fields of the definition that are shown beside the action.
+const SHOWN_FIELDS: [(&str, &str); 6] = [
+    ("Owner", name::OWNER),
+    ("User", name::ACTION_USER),
+    ("Worker", "policy.require"),
+    ("Tries", "policy.tries"),
+    ("Time limit", "policy.time_limit"),
+    ("Notifies", "policy.notify"),
+];
+/// Number of future occurrences to list.
+const UPCOMING_LISTED_MAX: usize = 5;
+/// How far ahead occurrences are looked for. The next one is always shown.
+const UPCOMING_HORIZON_MS: i64 = 14 * DAY_MS;
+/// How far ahead changes of the clock are shown.
+const CLOCK_CHANGES_HORIZON_MS: i64 = 60 * DAY_MS;
+
+#[derive(Template)]
+#[template(path = "task.html")]
+struct Page {
+    up: String,
+    task: TaskRow,
+    may_run: bool,
+    run_form: Option<RunForm>,
+    may_change: bool,
+    may_delete: bool,
+    is_periodic: bool,
+    has_movable_start: bool,
+    condition: Condition,
+    /// Since when it is in this condition, as HTML.
+    since: Html,
+    pause_note: String,
+    under_way: Vec<RunRow>,
+    /// The newest run that has ended.
+    last: Option<RunRow>,
+    description: Html,
+    action: String,
+    /// Its main policies, by their labels in the form.
+    policies: Vec<(&'static str, String)>,
+    zone: String,
+    lines: Vec<String>,
+    durations: String,
+    next: Vec<Html>,
+    clock_changes: Vec<String>,
+    history: Vec<HistoryLine>,
+    created: Html,
+    definition: String,
+    /// Each with its time as HTML.
+    revisions: Vec<(Html, v1::Revision)>,
+}
+
+/// A run or a line of the ledger.
+struct HistoryLine {
+    /// When it was due; the last one of several.
+    due: i64,
+    /// The run as HTML, or what happened instead.
+    run: Html,
+    row: RunRow,
+}
+
+pub(crate) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
+    let reply = visit.fetch_task(task).await?;
+    let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
+    let (lines, runs, ahead, revisions) = tokio::try_join!(
+        visit.explain(Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
+        visit.fetch_newest_runs(Some(task.id), &[], RUNS_MAX),
+        fetch_upcoming(visit, &task),
+        visit.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
+    )?;
+    let (clock, document) = (&visit.clock, to_document(&task)?);
+    let marks = build_chart_marks(visit, &runs, &ledger);
+    let mut history = build_history(visit, task.id, &runs, ledger);
+    history.truncate(HISTORY_LINES_MAX);
+    let since = task.pause.as_ref().map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
+    let last = runs.iter().filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
+    let under_way = runs.iter().rev().filter(|run| run.ended_at_unix_ms.is_none());
+    let policies = SHOWN_FIELDS.into_iter().filter(|(_, field)| document.has(field));
+    let page = Page {
+        up: visit.up.clone(),
+        task: TaskRow::new(visit, &task),
+        run_form: RunForm::dialog(visit, &task),
+        may_run: visit.is_allowed_for(Call::Trigger, &task),
+        may_change: visit.is_allowed_for(Call::Pause, &task),
+        may_delete: visit.is_allowed_for(Call::DeleteHistory, &task),
+        is_periodic: task.periodic,
+        has_movable_start: !document.has(name::SCHEDULE_CRON) && !document.has(name::SCHEDULE_MANUAL),
+        condition: Condition::of(&task),
+        pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
+        under_way: under_way.take(RUNS_UNDER_WAY_MAX).map(|run| RunRow::new(visit, run)).collect(),
+        since: since.map(|at| clock.short_html(at)).unwrap_or_default(),
+        last: last.max_by_key(|run| run.ended_at_unix_ms).map(|run| RunRow::new(visit, run)),
+        description: link_addresses(document.text(name::DESCRIPTION).unwrap_or_default()),
+        action: describe_action(&task),
+        policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
+        zone: clock.name.clone(),
+        // The first line has the name, the schedule and the state.
+        lines: lines.into_iter().skip(1).collect(),
+        durations: draw_durations(&marks, clock),
+        next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
+        clock_changes: describe_daylight_saving_effects(visit, &task),
+        history,
+        created: Html(format_creation_info(clock, &task)),
+        definition: to_yaml(&document)?,
+        revisions: revisions
+            .revisions
+            .into_iter()
+            .map(|revision| (clock.short_html(revision.at_unix_ms), revision))
+            .collect(),
+    };
+    PageContent::new(&page.task.name, &page)
+}
+
+/// Returns what a task does: the script of a shell, or the action in one line.
+fn describe_action(task: &v1::Task) -> String {
+    let Some(action) = task.spec.as_ref().and_then(|spec| spec.action.as_ref()?.kind.as_ref()) else {
+        return String::new();
+    };
+    let script = match action {
+        Action::Command(command) => shell_script(&command.argv),
+        _ => None,
+    };
+    script.map_or_else(|| format_action(action), |script| mask_passwords(script).to_string())
+}
+
+fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
+    let at = clock.exact_html(task.created_at_unix_ms);
+    let by = if task.by.is_empty() { String::new() } else { format!(" by {}", escape(&task.by)) };
+    format!("created {at}{by}, generation {}", task.generation)
+}
+
+/// Returns the next occurrences.
+async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, Problem> {
+    let now = visit.clock.now;
+    let request = v1::TimelineRequest {
+        from_unix_ms: now,
+        to_unix_ms: now + UPCOMING_HORIZON_MS,
+        task: task_ref_by_id(task.id),
+        ..v1::TimelineRequest::default()
+    };
+    let tasks = visit.read_local(request).await?.tasks;
+    let soon = tasks.into_iter().next().map(|task| task.ahead_unix_ms).unwrap_or_default();
+    if !soon.is_empty() {
+        return Ok(soon);
+    }
+    Ok(next_start(task).into_iter().collect())
+}
+
+/// Returns the effect of the next clock changes on the schedule.
+fn describe_daylight_saving_effects(visit: &PageRequest, task: &v1::Task) -> Vec<String> {
+    let changes = || {
+        let spec = decode_task_spec(task)?;
+        let zone = spec.time_zone().unwrap_or("UTC");
+        let recurrence = compile_schedule(&spec, &*visit.ui.node.time_zones()).ok()?;
+        let now = Timestamp::from_millis(visit.clock.now);
+        let changes = recurrence.clock_changes(now, now.plus_millis(CLOCK_CHANGES_HORIZON_MS), zone);
+        Some(changes.into_iter().map(|change| change.text).collect())
+    };
+    catch_panic(changes).flatten().unwrap_or_default()
+}
+
+/// Returns the marks to draw, oldest first.
+fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::LedgerLine]) -> Vec<Occurrence> {
+    let clock = &visit.clock;
+    let mut marks = Vec::with_capacity(runs.len());
+    for run in runs {
+        let id = format_run_id(run.id.unwrap_or_default());
+        let ms = run_duration_ms(visit, run).unwrap_or(0);
+        let state = State(run.state()).to_string();
+        let class = match run.state() {
+            RunState::Finished => "ok",
+            RunState::Running | RunState::Assigned | RunState::Pending => "alive",
+            RunState::Failed | RunState::Lost => "no",
+            RunState::Terminated | RunState::Unspecified => "open",
+        };
+        let title = format!("{id} {state}, {}, {}", clock.format_short(run.scheduled_at_unix_ms), format_duration(ms));
+        let link = format!("{}runs/{id}", visit.up);
+        marks.push(Occurrence { class, due: run.scheduled_at_unix_ms, ms, link, title });
+    }
+    // Older lines are about occurrences that are not drawn.
+    let oldest = runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
+    for line in ledger {
+        let class = match line.fact() {
+            LedgerFact::Missed => "out",
+            LedgerFact::Skipped => "skip-mark",
+            _ => continue,
+        };
+        let at = line.last_unix_ms();
+        if at >= oldest {
+            let title = format!("{} {}, {}", line.count, State(line.fact()), clock.format_short(at));
+            marks.push(Occurrence { class, due: at, ms: 0, link: "#runs".to_owned(), title });
+        }
+    }
+    marks.sort_by_key(|mark| mark.due);
+    marks
+}
+
+/// Returns runs and lines as one list, newest first.
+fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
+    let of_run = |run: &v1::Run| {
+        let row = RunRow::new(visit, run);
+        HistoryLine { due: run.scheduled_at_unix_ms, run: Html(run_link(visit, &row.id, &row.id)), row }
+    };
+    let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
+    let oldest =
+        runs.last().filter(|_| runs.len() >= RUNS_MAX as usize).map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
+    let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(visit, task, line));
+    lines.extend(of_ledger.filter(|line| line.due >= oldest));
+    lines.sort_by_key(|line| std::cmp::Reverse(line.due));
+    lines
+}
+
+fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> Option<HistoryLine> {
+    let (state, kind) = match line.fact() {
+        LedgerFact::Unspecified => return None,
+        LedgerFact::Missed => ("MISSED", "missed"),
+        LedgerFact::Skipped => ("SKIPPED", "off"),
+        LedgerFact::DrainFailed | LedgerFact::StaleReport | LedgerFact::Resolved => ("NOTE", "off"),
+    };
+    let [first, last] = [line.first_unix_ms, line.last_unix_ms].map(|at| at.unwrap_or(line.at_unix_ms));
+    let has_action = kind == "missed" && visit.is_allowed(Call::Backfill);
+    Some(HistoryLine {
+        due: last,
+        run: Html(if line.count > 1 { format!("{} starts", line.count) } else { String::new() }),
+        row: RunRow {
+            id: format!("line-{last}"),
+            state: state.to_owned(),
+            kind,
+            at: visit.clock.range_html(first, last),
+            reason: line.reason,
+            has_action,
+            action: format!("backfill {task} {first} {last}"),
+            label: "Catch up",
+            ..RunRow::default()
+        },
+    })
+}

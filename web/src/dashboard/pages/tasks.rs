@@ -1,0 +1,134 @@
+//! The list of tasks.
+
+use crate::dashboard::components::{
+    fields::Fields,
+    format::{Html, format_count, format_number, link},
+    items::{Condition, TaskRow, last_end, next_start, task_name},
+    renders::PageContent,
+    search::{Search, build_tasks_request},
+    sorting::{ROWS_PER_PAGE, Sorting},
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// The query parameter that the tabs set.
+const FILTER_FIELD: &str = "show";
+/// Value and label of each tab. The node has an index for each of these filters.
+const FILTER_TABS: [(&str, &str); 9] = [
+    ("", "All"),
+    ("failing", "Failing"),
+    ("running", "Running or waiting"),
+    ("paused", "Paused"),
+    ("missed", "Missed a start"),
+    ("due", "Due next"),
+    ("finished", "Finished"),
+    ("failed", "Failed for good"),
+    ("terminated", "Dequeued"),
+];
+
+#[derive(Template)]
+#[template(path = "tasks.html")]
+struct Page {
+    may_change: bool,
+    may_submit: bool,
+    query: Fields,
+    namespaces: BTreeSet<String>,
+    sorting: Sorting,
+    count: String,
+    /// Number of tasks in each condition, if all tasks of the list were read.
+    conditions: BTreeMap<Condition, usize>,
+    filter: String,
+    rows: Vec<TaskRow>,
+    has_exact_count: bool,
+    all_count: String,
+    more: Html,
+}
+
+pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+    let mut fields = visit.query.clone();
+    let status = visit.read_local(v1::StatusRequest {}).await?;
+    let at_most = u64::from(PAGE_ITEMS_MAX);
+    // Few tasks are read whole, so that they can be counted.
+    let is_small = !status.counts_hidden && status.tasks <= at_most;
+    let limit = if is_small || fields.has("sort") { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
+    let request = |fields: &Fields| v1::ListTasksRequest { limit, ..build_tasks_request(fields) };
+    let mut reply = visit.read_local(request(&fields)).await?;
+    let is_search = !Search::parse(fields.get("q")).text.is_empty();
+    let by_beginning = is_search && !fields.has("show") && !fields.has("within");
+    if by_beginning && reply.tasks.is_empty() && reply.cursor.is_empty() {
+        fields = fields.with("within", "1");
+        reply = visit.read_local(request(&fields)).await?;
+    }
+    let sorting = Sorting::new("tasks", &fields);
+    sort_tasks(&sorting, &mut reply.tasks);
+    let (shown, mut more) = sorting.page(&reply.tasks, &reply.cursor);
+    let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(visit, task)).collect();
+    if by_beginning && reply.cursor.is_empty() && !fields.has("within") {
+        let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
+        more.0 += &link(&within, "Names that contain this text");
+    }
+    let (read, is_whole) = (reply.tasks.len() as u64, reply.cursor.is_empty() && !fields.has("cursor"));
+    let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
+    let namespaces = reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
+    let allowed = visit.access.rights.all_namespaces();
+    let allowed = allowed.names().into_iter().flatten().cloned();
+    let page = Page {
+        may_change: visit.is_allowed(Call::Pause),
+        may_submit: visit.is_allowed(Call::Submit),
+        query: fields.clone(),
+        namespaces: namespaces.chain(allowed).chain(request(&fields).namespace).collect(),
+        count: match all {
+            _ if !is_whole && !sorting.column.is_empty() => {
+                format!("Sorted among {} only. Narrow the search to sort all.", format_count(read, "task"))
+            }
+            Some(all) => format_count(all, "task"),
+            None if status.counts_hidden => format!("{read} on this page"),
+            None => format!("{} on this page; the cluster has {}", rows.len(), format_count(status.tasks, "task")),
+        },
+        conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
+        sorting,
+        // Newer tasks are not included.
+        filter: fields.with("cursor", "").with("before", &visit.clock.now.to_string()).to_query(),
+        rows,
+        has_exact_count: all.is_some(),
+        all_count: all.map_or_else(|| format!("the first {}", format_number(at_most)), format_number),
+        more,
+    };
+    PageContent::new("Tasks", &page)
+}
+
+fn sort_tasks(sorting: &Sorting, tasks: &mut [v1::Task]) {
+    match sorting.column.as_str() {
+        "name" => sorting.sort(tasks, |task| Some(task_name(task))),
+        "state" => sorting.sort(tasks, |task| Some(Condition::of(task))),
+        "last" => sorting.sort(tasks, last_end),
+        "next" => sorting.sort(tasks, next_start),
+        "usual" => sorting.sort(tasks, |task| task.usual_ms),
+        _ => {}
+    }
+}
+
+fn count_conditions(tasks: &[v1::Task]) -> BTreeMap<Condition, usize> {
+    let mut counts = BTreeMap::new();
+    for task in tasks {
+        *counts.entry(Condition::of(task)).or_default() += 1;
+    }
+    counts
+}
+
+/// Returns how many tasks there are on all pages, if the cluster counts them.
+fn total_task_count(fields: &Fields, status: &v1::StatusReply) -> Option<u64> {
+    if status.counts_hidden || fields.has("q") || fields.has("namespace") {
+        return None;
+    }
+    match fields.get("show") {
+        "failing" => Some(status.failing),
+        "paused" => Some(status.paused),
+        _ => None,
+    }
+}

@@ -1,0 +1,248 @@
+//! Past and future runs in a range of time: all tasks on one scale.
+
+use crate::dashboard::components::{
+    charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket},
+    format::{Html, ViewerClock, format_count, format_duration, link},
+    renders::PageContent,
+    search::{Search, parse_instant, runs_filter},
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::TaskId;
+use sched_core::call::Call;
+use sched_core::queue::display_name;
+use sched_proto::v1;
+use std::collections::BTreeMap;
+
+const HOUR_MS: i64 = 3_600_000;
+/// How far back the timeline begins if the URL names no range. It then covers a day, with now in the middle.
+const DEFAULT_HALF_RANGE_MS: i64 = 12 * HOUR_MS;
+/// Tasks that are shown; those with failures come first when there are more.
+const ROWS_MAX: u32 = 100;
+/// Starts that are later than this stand out in the table.
+const LATE_THRESHOLD_MS: u64 = 1000;
+
+#[derive(Template)]
+#[template(path = "timeline.html")]
+struct Page {
+    from: String,
+    to: String,
+    query: String,
+    ranges: Html,
+    minutes: String,
+    axis: String,
+    rows: Vec<Row>,
+    more: String,
+    has_lateness: bool,
+    lateness: Vec<DayLateness>,
+    lateness_link: Html,
+}
+
+struct Row {
+    id: u64,
+    name: String,
+    link: String,
+    /// The chart in words.
+    text: String,
+    chart: String,
+}
+
+/// Lateness of the hours of a day.
+struct DayLateness {
+    name: String,
+    hours: Vec<HourLateness>,
+}
+
+#[derive(Default)]
+struct HourLateness {
+    text: String,
+    is_late: bool,
+}
+
+pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+    let (fields, clock) = (&visit.query, &visit.clock);
+    let from = parse_instant("from", fields.get("from"), clock)?;
+    let to = parse_instant("to", fields.get("to"), clock)?;
+    let is_default = from.is_none() && to.is_none();
+    let from = from.unwrap_or(if is_default { clock.now - DEFAULT_HALF_RANGE_MS } else { clock.now });
+    let range = Range { from, to: to.unwrap_or(from.saturating_add(DAY_MS)) };
+    let search = Search::parse(fields.get("q"));
+    let request = v1::TimelineRequest {
+        from_unix_ms: range.from,
+        to_unix_ms: range.to,
+        namespace: search.namespace,
+        labels: search.labels,
+        text: search.text,
+        limit: ROWS_MAX,
+        ..v1::TimelineRequest::default()
+    };
+    let reply = visit.read_local(request).await?;
+    let may_count = visit.is_allowed(Call::Minutes);
+    let minutes = match may_count {
+        true => draw_starts_chart(&visit.fetch_minutes(range.from, range.to).await?, range, clock),
+        false => String::new(),
+    };
+    let wants_lateness = may_count && fields.has("late");
+    let lateness = match wants_lateness {
+        true => hourly_lateness(&visit.fetch_minutes(clock.now - 7 * DAY_MS, clock.now).await?, clock),
+        false => Vec::new(),
+    };
+    let hint = match (reply.more, fields.has("q")) {
+        (true, false) => "; there are more. Choose a shorter time, or search.",
+        (true, true) => "; there may be more. Choose a shorter time, or search for the beginning of a name.",
+        (false, _) => "",
+    };
+    let page = Page {
+        from: clock.format_for_input(range.from),
+        to: clock.format_for_input(range.to),
+        query: fields.get("q").to_owned(),
+        ranges: Html(range_links(visit, range)),
+        minutes,
+        axis: draw_time_axis(range, clock),
+        rows: reply.tasks.iter().map(|task| task_row(task, range, clock.now)).collect(),
+        more: format_count(reply.tasks.len() as u64, "task") + hint,
+        has_lateness: wants_lateness,
+        lateness,
+        lateness_link: Html(match may_count && !wants_lateness {
+            true => link(&fields.with("late", "1").to_url("timeline"), "Lateness of the last 7 days"),
+            false => String::new(),
+        }),
+    };
+    PageContent::new("Timeline", &page)
+}
+
+fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
+    let mut parts = Vec::new();
+    if !task.runs.is_empty() {
+        let runs = u64::from(task.ended).max(task.runs.len() as u64);
+        parts.push(format!("{}, {} failed", format_count(runs, "run"), task.failed));
+    }
+    if !task.ahead_unix_ms.is_empty() {
+        let more = if task.more_ahead { "more than " } else { "" };
+        parts.push(format!("{more}{} to come", format_count(task.ahead_unix_ms.len() as u64, "start")));
+    }
+    Row {
+        id: task.id,
+        name: display_name(task.name.as_deref(), None, TaskId(task.id)),
+        link: match &task.queue {
+            Some(queue) => runs_filter(&task.namespace, queue).to_url("runs"),
+            None => format!("tasks/{}", task.id),
+        },
+        text: parts.join(", "),
+        chart: draw_timeline_row(task, range, now),
+    }
+}
+
+/// Returns links to other ranges.
+fn range_links(visit: &PageRequest, range: Range) -> String {
+    let (fields, now) = (&visit.query, visit.clock.now);
+    let to = |name: &str, from: i64, to: i64| {
+        let fields = fields.with("from", &from.to_string()).with("to", &to.to_string());
+        link(&fields.to_url("timeline"), name)
+    };
+    let length = range.to.saturating_sub(range.from);
+    let (evening, morning) = night_range(&visit.clock);
+    [
+        to("Tonight", evening, morning),
+        to("Last 24 hours", now - DAY_MS, now),
+        to("Last 7 days", now - 7 * DAY_MS, now),
+        to("‹ Earlier", range.from.saturating_sub(length), range.from),
+        to("Later ›", range.to, range.to.saturating_add(length)),
+    ]
+    .join(" ")
+}
+
+/// Returns the beginning and end of the current night, or of the next one during the day.
+fn night_range(clock: &ViewerClock) -> (i64, i64) {
+    let at = |unix_ms: i64, time: &str| {
+        let day = clock.format_with(unix_ms, "%Y-%m-%d");
+        sched_document::parse_instant(&format!("{day} {time}"), Some(&clock.zone)).map_or(unix_ms, |at| at.as_millis())
+    };
+    let morning = at(clock.now, "08:00");
+    if clock.now < morning {
+        return (at(clock.now - DAY_MS, "18:00"), morning);
+    }
+    (at(clock.now, "18:00"), at(clock.now + DAY_MS, "08:00"))
+}
+
+/// Returns the 99th percentile of lateness for each hour of each day.
+fn hourly_lateness(reply: &v1::MinutesReply, clock: &ViewerClock) -> Vec<DayLateness> {
+    let mut days: BTreeMap<String, [Vec<u64>; 24]> = BTreeMap::new();
+    for minute in &reply.past {
+        let Some(at) = clock.to_zoned(minute.begins_unix_ms) else {
+            continue;
+        };
+        let hours = days.entry(at.strftime("%Y-%m-%d").to_string()).or_default();
+        let buckets = &mut hours[at.hour() as usize];
+        buckets.resize(buckets.len().max(minute.started.len()), 0);
+        for (sum, runs) in buckets.iter_mut().zip(&minute.started) {
+            *sum += u64::from(*runs);
+        }
+    }
+    let hour = |buckets: &Vec<u64>| {
+        let Some(bucket) = p99_bucket(buckets.iter().copied()) else {
+            return HourLateness::default();
+        };
+        let most = reply.late_ms_max.get(bucket).copied();
+        HourLateness {
+            text: most.map_or_else(|| "later".to_owned(), format_duration),
+            is_late: most.is_none_or(|most| most > LATE_THRESHOLD_MS),
+        }
+    };
+    let day = |(name, hours): (String, [Vec<u64>; 24])| DayLateness { name, hours: hours.iter().map(hour).collect() };
+    days.into_iter().rev().map(day).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use jiff::tz::TimeZone;
+
+    fn clock(now: &str) -> ViewerClock {
+        ViewerClock {
+            zone: TimeZone::get("Europe/Zurich").unwrap(),
+            name: "Europe/Zurich".to_owned(),
+            now: now.parse::<jiff::Timestamp>().unwrap().as_millisecond(),
+        }
+    }
+
+    #[test]
+    fn night_range_is_current_or_next_night() {
+        let of = |now: &str| {
+            let clock = clock(now);
+            let (from, to) = night_range(&clock);
+            (clock.format_for_input(from), clock.format_for_input(to))
+        };
+        let first = ("2027-02-28 18:00".to_owned(), "2027-03-01 08:00".to_owned());
+        assert_eq!(of("2027-03-01T02:00:00Z"), first);
+        assert_eq!(of("2027-02-28T12:00:00Z"), first);
+        // The clock changes in the night.
+        let spring = clock("2027-03-27T20:00:00Z");
+        let (from, to) = night_range(&spring);
+        assert_eq!(to - from, 13 * HOUR_MS);
+    }
+
+    #[test]
+    fn hourly_lateness_is_99th_percentile() {
+        let clock = clock("2027-03-01T12:00:00Z");
+        let minute = |at: &str, started: Vec<u32>| v1::Minute {
+            begins_unix_ms: at.parse::<jiff::Timestamp>().unwrap().as_millisecond(),
+            started,
+            ..v1::Minute::default()
+        };
+        let reply = v1::MinutesReply {
+            past: vec![
+                minute("2027-03-01T08:00:00Z", vec![60, 0, 0]),
+                minute("2027-03-01T08:59:00Z", vec![139, 0, 1]),
+                minute("2027-03-01T09:00:00Z", vec![1, 0, 1]),
+            ],
+            late_ms_max: vec![5, 50],
+            ..v1::MinutesReply::default()
+        };
+        let days = hourly_lateness(&reply, &clock);
+        assert_eq!((days.len(), days[0].name.as_str(), days[0].hours.len()), (1, "2027-03-01", 24));
+        let texts: Vec<_> = days[0].hours[9..12].iter().map(|hour| (hour.text.as_str(), hour.is_late)).collect();
+        assert_eq!(texts, [("5 ms", false), ("later", true), ("", false)]);
+    }
+}

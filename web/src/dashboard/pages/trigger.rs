@@ -1,0 +1,69 @@
+//! The form that starts a run with parameters. It is a dialog on the page of the task, and a page of its own after a mistake and for
+//! "Run again". The node checks the values.
+
+use crate::dashboard::components::{
+    fields::Fields,
+    format::normalize_line_ends,
+    items::task_ref_by_id,
+    output::parse_run_id,
+    renders::PageContent,
+    run_form::{FIELD_PREFIX, RunForm},
+    session::CsrfToken,
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use axum::response::Response;
+use sched_core::call::Call;
+use sched_proto::show::format_run_id;
+use sched_proto::v1;
+
+/// Shows the form, with the values of the run that the link names as `like`.
+pub(crate) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
+    visit.access.check_call(Call::Trigger, None)?;
+    let task = visit.fetch_task(task).await?.task.unwrap_or_default();
+    let earlier = match visit.query.get("like") {
+        "" => None,
+        run => visit.read_local(v1::GetRunRequest { run: Some(parse_run_id(run)?) }).await?.run,
+    };
+    let form = RunForm::new(visit, &task, &earlier.unwrap_or_default().params);
+    PageContent::new(&form.title, &form)
+}
+
+/// Creates the run and leads to it, or shows the form again.
+pub(crate) async fn submit(
+    visit: &PageRequest,
+    fields: &Fields,
+    key: &CsrfToken,
+    task: &str,
+) -> Result<Response, Problem> {
+    let task = visit.fetch_task(task).await?.task.unwrap_or_default();
+    let params = read_values(&task, fields);
+    let mut form = RunForm::new(visit, &task, &params);
+    // The back button shows a form with the same key. With other values, it asks for another run.
+    let values = params.iter().map(|param| (&param.key, &param.value));
+    let step_key = key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
+    let call = v1::TriggerRequest { request: step_key, task: task_ref_by_id(task.id), params };
+    let (page, message) = match visit.send(call).await.map(|reply| reply.run.map(format_run_id)) {
+        Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),
+        Ok(None) => (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned()),
+        Err(Problem { status, failure }) => {
+            match form.inputs.iter_mut().find(|input| input.name == failure.field) {
+                Some(input) => input.set_error(&failure),
+                None => form.problem = failure.message,
+            }
+            let content = PageContent { status, ..PageContent::new(&form.title, &form)? };
+            return Ok(visit.respond_with(&content, key, fields.get("back")));
+        }
+    };
+    Ok(visit.redirect(&format!("{}{page}", visit.up), true, &message))
+}
+
+/// Returns the values of a form. A required field that was left empty has none.
+fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
+    let values = fields.iter().filter_map(|(field, value)| {
+        let name = field.strip_prefix(FIELD_PREFIX)?;
+        let has_default = task.spec.as_ref()?.params.get(name).is_some_and(|spec| spec.default.is_some());
+        (has_default || !value.is_empty()).then(|| v1::Param::new(name, normalize_line_ends(value)))
+    });
+    values.collect()
+}

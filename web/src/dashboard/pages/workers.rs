@@ -1,0 +1,89 @@
+//! The workers, each with the runs that it has and those that it had last.
+
+use crate::dashboard::components::{
+    fields::Fields,
+    format::{Html, format_count, format_duration, link},
+    items::RunRow,
+    renders::PageContent,
+    sorting::{ROWS_PER_PAGE, cursor_link},
+    visit::PageRequest,
+};
+use crate::problem::Problem;
+use askama::Template;
+use sched_core::call::Call;
+use sched_proto::limits::PAGE_ITEMS_MAX;
+use sched_proto::v1::{self, RunState, WorkerState};
+use std::collections::BTreeSet;
+
+/// Runs that are named for each worker. A link leads to all.
+const RUNS_SHOWN_MAX: usize = 5;
+
+/// The newest ended runs of all workers, among which those of each one are looked for.
+const ENDED_RUNS_READ_MAX: u32 = 200;
+
+#[derive(Template)]
+#[template(path = "workers.html")]
+struct Page {
+    may_drain: bool,
+    cards: Vec<WorkerCard>,
+    more: Html,
+}
+
+struct WorkerCard {
+    worker: v1::Worker,
+    state: &'static str,
+    kind: &'static str,
+    /// Time since its last heartbeat.
+    contact: String,
+    drained_since: Html,
+    runs: Vec<RunRow>,
+    /// Link to the runs that are not named, as HTML.
+    other_runs: Html,
+    /// The newest ended run of each of its tasks.
+    ended: Vec<RunRow>,
+    history: String,
+}
+
+pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+    let (reply, held, ended) = tokio::try_join!(
+        visit.fetch_workers(ROWS_PER_PAGE, visit.query.get("cursor")),
+        visit.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
+        visit.fetch_newest_runs(None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
+    )?;
+    let page = Page {
+        may_drain: visit.is_allowed(Call::DrainWorker),
+        cards: reply.workers.into_iter().map(|worker| build_card(visit, worker, &held, &ended)).collect(),
+        more: cursor_link(&visit.query, "workers", &reply.cursor, "Next page"),
+    };
+    PageContent::new("Workers", &page)
+}
+
+fn build_card(visit: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: &[v1::Run]) -> WorkerCard {
+    let own = held.iter().rev().filter(|run| run.worker == worker.name).take(RUNS_SHOWN_MAX);
+    let runs: Vec<RunRow> = own.map(|run| RunRow::new(visit, run)).collect();
+    let mut tasks = BTreeSet::new();
+    let ended = ended.iter().filter(|run| run.worker == worker.name && tasks.insert(run.id.map(|id| id.task)));
+    let query = Fields::default().with("q", &format!("worker:{}", worker.name));
+    WorkerCard {
+        state: worker.state().as_str_name().trim_start_matches("WORKER_STATE_"),
+        kind: match worker.state() {
+            WorkerState::Connected => "",
+            WorkerState::Leaving | WorkerState::Gone => "off",
+            WorkerState::Disconnected | WorkerState::Faulty | WorkerState::Unspecified => "failed",
+        },
+        contact: worker.last_contact_ms.map(format_duration).unwrap_or_default(),
+        drained_since: worker
+            .drain
+            .as_ref()
+            .map(|drain| visit.clock.short_html(drain.since_unix_ms))
+            .unwrap_or_default(),
+        other_runs: Html(match u64::from(worker.running).saturating_sub(runs.len() as u64) {
+            0 => String::new(),
+            others => link(&query.with("state", "running").to_url("runs"), &format_count(others, "other run")),
+        }),
+        ended: ended.take(RUNS_SHOWN_MAX).map(|run| RunRow::new(visit, run)).collect(),
+        history: query.to_url("runs"),
+        runs,
+        worker,
+    }
+}
