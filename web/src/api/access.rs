@@ -1,7 +1,7 @@
 //! Routes of tokens, namespaces, secrets, cluster keys and the audit log.
 
-use super::answer::{Page, json_response, page_response};
 use super::call::call;
+use super::response::{Page, json_response, page_response};
 use super::route::{HandlerResult, ParsedRequest, Route, parse_number, route};
 use crate::problem::Problem;
 use sched_core::Rejection;

@@ -9,7 +9,7 @@
 //! Types and descriptions of the parameters are those of the `.proto` files. A field that the row does not name cannot be set over HTTP.
 //! Routes that make several calls, stream, or read task documents have handlers.
 
-use super::answer::{Page, json_response, page_response, with_generation_etag};
+use super::response::{Page, json_response, page_response, with_generation_etag};
 use super::route::{BodyKind, HandlerResult, NAMESPACE_OF_NAMES, ParsedRequest, Route};
 use crate::problem::Problem;
 use axum::http::Method;

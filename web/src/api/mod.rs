@@ -5,7 +5,6 @@
 
 mod access;
 mod alerts;
-mod answer;
 mod call;
 mod cluster;
 mod key;
@@ -14,6 +13,7 @@ mod output;
 mod poll;
 mod queues;
 mod raw_json;
+mod response;
 mod route;
 mod runs;
 mod schema;
@@ -43,12 +43,12 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     let mut router = Router::new();
     for route in table::routes() {
         let node = node.clone();
-        let answer = move |request: Request| route.handle_request(node.clone(), request);
+        let handler = move |request: Request| route.handle_request(node.clone(), request);
         // The table has only usual methods.
         let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
             continue;
         };
-        router = router.route(&format!("{PREFIX}{}", route.path), on(method, answer));
+        router = router.route(&format!("{PREFIX}{}", route.path), on(method, handler));
     }
     router.method_not_allowed_fallback(handle_wrong_method)
 }

@@ -198,11 +198,11 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Va
             })
         }
     };
-    let mut answer = json!({ "description": "Done", "content": { (kind): { "schema": schema } } });
+    let mut response = json!({ "description": "Done", "content": { (kind): { "schema": schema } } });
     if let Some(links) = response_links(route) {
-        answer["links"] = links;
+        response["links"] = links;
     }
-    answer
+    response
 }
 
 /// Returns the links to operations on the task or run of an answer.

@@ -1,7 +1,7 @@
 //! The route of workers. `docs/reference/http-workers.md` has its rules.
 
-use super::answer::encoded_json_response;
 use super::raw_json;
+use super::response::encoded_json_response;
 use super::route::{BodyKind, HandlerResult, ParsedRequest, Route, route};
 use crate::problem::Problem;
 use axum::body::Bytes;
@@ -232,9 +232,9 @@ async fn poll(input: &ParsedRequest, query: PollQuery) -> HandlerResult {
         wait_ms: query.wait.map(|wait| wait.ms),
         ..input.take_body(Poll::parse).await?.into_message(input.now)?
     };
-    let answer = PollAnswer::from_message(input.call_grpc(request).await?);
-    let answer = answer.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
-    Ok(encoded_json_response(answer.into_json().into_bytes()))
+    let response = PollAnswer::from_message(input.call_grpc(request).await?);
+    let response = response.map_err(|error| Problem::new(FailureKind::Unsupported, error.to_string()))?;
+    Ok(encoded_json_response(response.into_json().into_bytes()))
 }
 
 impl Poll {

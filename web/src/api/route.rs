@@ -47,9 +47,9 @@ type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 /// Describes a route: its method, path and gRPC calls; its handler, with the request structs that it takes from the `query` or the `body`;
 /// the type of its answer, and a summary.
 macro_rules! route {
-    ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $answer:ty, $summary:literal) => {
+    ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $response:ty, $summary:literal) => {
         Route::new(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary)
-            .with_handler::<$answer>(|input| {
+            .with_handler::<$response>(|input| {
                 Box::pin(async move { $handler(&input $($(, input.$place::<$request>()?)+)?).await })
             })$($(.$place::<$request>())+)?
     };
@@ -202,7 +202,7 @@ impl Route {
             Err(problem) => return problem.into_response(),
         };
         let echoed_key = key.as_ref().and_then(IdempotencyKey::to_header_value).map(|key| [(IDEMPOTENCY_KEY, key)]);
-        let answer = match self.parse_request(node.clone(), request, key, now).await {
+        let response = match self.parse_request(node.clone(), request, key, now).await {
             Ok(input) => (self.handler)(input).await,
             Err(problem) => Err(problem),
         };
@@ -210,7 +210,7 @@ impl Route {
             .leader_address()
             .and_then(|address| Some([(LEADER_ADDRESS_KEY, HeaderValue::try_from(address).ok()?)]));
         let fixed = [(header::CACHE_CONTROL, "no-store"), (header::X_CONTENT_TYPE_OPTIONS, "nosniff")];
-        (echoed_key, leader, fixed, answer).into_response()
+        (echoed_key, leader, fixed, response).into_response()
     }
 
     async fn parse_request(

@@ -1,7 +1,7 @@
 //! Routes of runs.
 
-use super::answer::{Page, json_response};
 use super::call::{PlainRoute, call};
+use super::response::{Page, json_response};
 use super::route::{HandlerResult, NAMESPACE_OF_TASKS, ParsedRequest, Route, route};
 use super::wait::WaitQuery;
 use crate::problem::Problem;

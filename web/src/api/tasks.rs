@@ -1,8 +1,8 @@
 //! Routes of tasks.
 
-use super::answer::{json_response, page_response, with_generation_etag};
 use super::call::call;
 use super::key::IdempotencyKey;
+use super::response::{json_response, page_response, with_generation_etag};
 use super::route::{
     BodyKind, HandlerResult, NAMESPACE_FILTER, NAMESPACE_OF_NAMES, ParsedRequest, Precondition, Route, route,
 };

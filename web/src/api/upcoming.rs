@@ -1,7 +1,7 @@
 //! Routes for future occurrences.
 
-use super::answer::{Page, page_response};
 use super::call::call;
+use super::response::{Page, page_response};
 use super::route::{HandlerResult, NAMESPACE_FILTER, ParsedRequest, Route, route};
 use crate::problem::Problem;
 use sched_document::request::{InstantOrAge, Label, Time};

@@ -27,8 +27,8 @@ use axum::middleware::map_response;
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
 use components::renders::{PageCache, PageContent};
+use components::request::{self, DashboardState, PageRequest, read_form};
 use components::session::{self, CsrfToken, redirect};
-use components::visit::{self, DashboardState, PageRequest, read_form};
 use components::{assets, output};
 use pages::{
     actions, channels, cluster, edit, find, live, now, queues, run, runs, sign_on, task, tasks, timeline, trigger,
@@ -82,9 +82,9 @@ impl FromRequestParts<DashboardState> for PageRequest {
 
     async fn from_request_parts(parts: &mut Parts, ui: &DashboardState) -> Result<Self, Response> {
         match Self::authenticate(ui.clone(), parts.clone()).await {
-            Ok(visit) => Ok(visit),
+            Ok(request) => Ok(request),
             Err(problem) if problem.status == StatusCode::UNAUTHORIZED && parts.method == Method::GET => {
-                let up = visit::relative_path_to_ui_root(parts.uri.path());
+                let up = request::relative_path_to_ui_root(parts.uri.path());
                 Err(redirect(&session::login_link(&parts.uri, &up)))
             }
             Err(problem) => Err(problem.into_response()),
@@ -93,49 +93,49 @@ impl FromRequestParts<DashboardState> for PageRequest {
 }
 
 /// Shows a page.
-async fn show_page(visit: PageRequest) -> Response {
-    let change = *visit.ui.changes.borrow();
+async fn show_page(request: PageRequest) -> Response {
+    let change = *request.ui.changes.borrow();
     // The viewer's own action is on the page that follows it.
-    let rendered = if visit.has_message() {
-        render(&visit).await
+    let rendered = if request.has_message() {
+        render(&request).await
     } else {
-        let rendered = visit.ui.renders.get_or_render(visit.cache_key(), change, render(&visit)).await;
+        let rendered = request.ui.renders.get_or_render(request.cache_key(), change, render(&request)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
             // The error may concern the token of another viewer who asked first. So may `Overloaded`, but rendering once more for each
             // viewer would add to the load.
-            Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => render(&visit).await,
+            Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => render(&request).await,
             rendered => rendered,
         }
     };
     match rendered {
-        Ok(content) => visit.respond(&content),
-        Err(problem) => error_page_response(&visit, &problem),
+        Ok(content) => request.respond(&content),
+        Err(problem) => error_page_response(&request, &problem),
     }
 }
 
 /// Shows the form that starts a run, or the task editor. Viewers do not share these pages.
-async fn show_form(task: Option<Path<String>>, visit: PageRequest) -> Response {
+async fn show_form(task: Option<Path<String>>, request: PageRequest) -> Response {
     let content = match task {
-        Some(task) if visit.parts.uri.path().ends_with("/run") => trigger::show(&visit, &task).await,
-        _ => edit::show(&visit, task.as_deref()).await,
+        Some(task) if request.parts.uri.path().ends_with("/run") => trigger::show(&request, &task).await,
+        _ => edit::show(&request, task.as_deref()).await,
     };
-    content.map_or_else(|problem| error_page_response(&visit, &problem), |content| visit.respond(&content))
+    content.map_or_else(|problem| error_page_response(&request, &problem), |content| request.respond(&content))
 }
 
 /// Checks that a posted form was made for its sender, and passes it to its page.
-async fn submit_form(task: Option<Path<String>>, visit: PageRequest, body: Body) -> Response {
+async fn submit_form(task: Option<Path<String>>, request: PageRequest, body: Body) -> Response {
     let submit = async {
         let form = read_form(body).await?;
-        let key = CsrfToken::from_form(&visit.parts.headers, &form)?;
-        match (visit.parts.uri.path().rsplit('/').next(), task) {
-            (Some("act"), _) => actions::submit(&visit, &form, key).await,
-            (Some("channels"), _) => Ok(channels::submit(&visit, &form, &key).await),
-            (Some("run"), Some(task)) => trigger::submit(&visit, &form, &key, &task).await,
-            (_, task) => edit::submit(&visit, &form, key, task.as_deref()).await,
+        let key = CsrfToken::from_form(&request.parts.headers, &form)?;
+        match (request.parts.uri.path().rsplit('/').next(), task) {
+            (Some("act"), _) => actions::submit(&request, &form, key).await,
+            (Some("channels"), _) => Ok(channels::submit(&request, &form, &key).await),
+            (Some("run"), Some(task)) => trigger::submit(&request, &form, &key, &task).await,
+            (_, task) => edit::submit(&request, &form, key, task.as_deref()).await,
         }
     };
-    submit.await.unwrap_or_else(|problem| error_page_response(&visit, &problem))
+    submit.await.unwrap_or_else(|problem| error_page_response(&request, &problem))
 }
 
 #[derive(Template)]
@@ -147,44 +147,44 @@ struct ErrorPage<'a> {
 }
 
 /// Shows why a page cannot be shown.
-fn error_page_response(visit: &PageRequest, problem: &Problem) -> Response {
+fn error_page_response(request: &PageRequest, problem: &Problem) -> Response {
     let heading = match problem.status {
         StatusCode::NOT_FOUND => "Not found",
         StatusCode::FORBIDDEN => "Not allowed",
         StatusCode::SERVICE_UNAVAILABLE | StatusCode::TOO_MANY_REQUESTS => "Not possible now",
         _ => "This did not work",
     };
-    let page = ErrorPage { heading, text: &problem.failure.message, back: format!("{}now", visit.up) };
+    let page = ErrorPage { heading, text: &problem.failure.message, back: format!("{}now", request.up) };
     match PageContent::new(heading, &page) {
         Ok(content) => {
-            visit.respond(&PageContent { status: problem.status, retry_after_s: problem.retry_after_s(), ..content })
+            request.respond(&PageContent { status: problem.status, retry_after_s: problem.retry_after_s(), ..content })
         }
         Err(problem) => problem.into_response(),
     }
 }
 
 /// Renders the page that a request names.
-async fn render(visit: &PageRequest) -> Result<Arc<PageContent>, Problem> {
-    let path = visit.parts.uri.path().strip_prefix("/ui/").unwrap_or_default();
+async fn render(request: &PageRequest) -> Result<Arc<PageContent>, Problem> {
+    let path = request.parts.uri.path().strip_prefix("/ui/").unwrap_or_default();
     let parts: Vec<String> = path.split('/').map(decode_path_segment).collect();
     let parts: Vec<&str> = parts.iter().map(String::as_str).collect();
     let content = match parts.as_slice() {
-        ["channels"] => channels::show(visit).await,
-        ["now"] => now::show(visit).await,
-        ["tasks"] => tasks::show(visit).await,
-        ["tasks", task] => task::show(visit, task).await,
-        ["runs"] => runs::show(visit).await,
-        ["runs", run] => run::show(visit, run).await,
-        ["queues"] => queues::show(visit).await,
-        ["workers"] => workers::show(visit).await,
-        ["timeline"] => timeline::show(visit).await,
-        ["cluster"] => cluster::show(visit).await,
+        ["channels"] => channels::show(request).await,
+        ["now"] => now::show(request).await,
+        ["tasks"] => tasks::show(request).await,
+        ["tasks", task] => task::show(request, task).await,
+        ["runs"] => runs::show(request).await,
+        ["runs", run] => run::show(request, run).await,
+        ["queues"] => queues::show(request).await,
+        ["workers"] => workers::show(request).await,
+        ["timeline"] => timeline::show(request).await,
+        ["cluster"] => cluster::show(request).await,
         _ => Err(Problem::new(FailureKind::NotFound, "There is no such page.")),
     };
     let mut warning = String::new();
-    if !visit.is_confirmed {
-        visit.ui.renders.record_unconfirmed_render();
-        warning = visit.stale_data_warning().await;
+    if !request.is_confirmed {
+        request.ui.renders.record_unconfirmed_render();
+        warning = request.stale_data_warning().await;
     }
     content.map(|content| Arc::new(PageContent { warning, ..content }))
 }

@@ -1,7 +1,7 @@
 //! Calls to the node that several pages share.
 
 use super::items::task_ref_by_id;
-use super::visit::PageRequest;
+use super::request::PageRequest;
 use crate::problem::Problem;
 use sched_core::ids::TaskRef;
 use sched_core::text::strip_escape_sequences;

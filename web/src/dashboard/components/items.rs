@@ -3,8 +3,8 @@
 use super::charts::draw_history_strip;
 use super::fields::Fields;
 use super::format::{Html, escape, format_duration};
+use super::request::PageRequest;
 use super::schedule_words::format_interval;
-use super::visit::PageRequest;
 use sched_core::TaskId;
 use sched_core::call::Call;
 use sched_core::queue::display_name;
@@ -102,16 +102,16 @@ pub(crate) fn last_end(task: &v1::Task) -> Option<i64> {
 }
 
 /// Returns a schedule in words. It names its zone unless that is the viewer's.
-pub(crate) fn describe_schedule_of(visit: &PageRequest, spec: &TaskSpec) -> String {
+pub(crate) fn describe_schedule_of(request: &PageRequest, spec: &TaskSpec) -> String {
     match &spec.schedule {
         Schedule::Now => "once".to_owned(),
         Schedule::Manual => "on request".to_owned(),
         Schedule::Every { every_ms, .. } => format_interval(*every_ms),
         schedule => {
             let text = schedule.to_string();
-            let (key, zones) = (spec.name.as_deref().unwrap_or(&text), &*visit.ui.node.time_zones());
+            let (key, zones) = (spec.name.as_deref().unwrap_or(&text), &*request.ui.node.time_zones());
             let words = catch_panic(|| explain(schedule, key, zones).ok()).flatten().unwrap_or(text);
-            visit.clock.localize_instants(words.trim_end_matches(&format!(", {}", visit.clock.name)))
+            request.clock.localize_instants(words.trim_end_matches(&format!(", {}", request.clock.name)))
         }
     }
 }
@@ -139,12 +139,12 @@ pub(crate) struct TaskRow {
 }
 
 impl TaskRow {
-    pub(crate) fn new(visit: &PageRequest, task: &v1::Task) -> Self {
+    pub(crate) fn new(request: &PageRequest, task: &v1::Task) -> Self {
         let (state, kind) = Condition::of(task).label_and_class();
-        let relative = |at: Option<i64>| at.map(|at| visit.clock.relative_html(at)).unwrap_or_default();
+        let relative = |at: Option<i64>| at.map(|at| request.clock.relative_html(at)).unwrap_or_default();
         let labels = task.spec.iter().flat_map(|spec| &spec.labels).map(|(key, value)| {
             let label = format!("{key}={value}");
-            let others = Fields::default().with("q", &label).to_url(&format!("{}tasks", visit.up));
+            let others = Fields::default().with("q", &label).to_url(&format!("{}tasks", request.up));
             (label, others)
         });
         Self {
@@ -152,7 +152,7 @@ impl TaskRow {
             name: task_name(task),
             namespace: non_default_namespace(task),
             strip: draw_history_strip(&task.recent),
-            schedule: decode_task_spec(task).map(|spec| describe_schedule_of(visit, &spec)).unwrap_or_default(),
+            schedule: decode_task_spec(task).map(|spec| describe_schedule_of(request, &spec)).unwrap_or_default(),
             next: relative(next_start(task)),
             last: relative(last_end(task)),
             labels: labels.collect(),
@@ -205,8 +205,8 @@ pub(crate) fn run_state_class(state: RunState) -> &'static str {
 }
 
 /// Returns how long a run ran or has been running.
-pub(crate) fn run_duration_ms(visit: &PageRequest, run: &v1::Run) -> Option<u64> {
-    run.ran_ms.or_else(|| Some(visit.clock.now.abs_diff(run.started_at_unix_ms?)))
+pub(crate) fn run_duration_ms(request: &PageRequest, run: &v1::Run) -> Option<u64> {
+    run.ran_ms.or_else(|| Some(request.clock.now.abs_diff(run.started_at_unix_ms?)))
 }
 
 /// Returns how late a run was, unless it was on time.
@@ -216,7 +216,7 @@ pub(crate) fn format_lateness(run: &v1::Run) -> String {
 }
 
 impl RunRow {
-    pub(crate) fn new(visit: &PageRequest, run: &v1::Run) -> Self {
+    pub(crate) fn new(request: &PageRequest, run: &v1::Run) -> Self {
         let id = run.id.unwrap_or_default();
         let (text, state) = (format_run_id(id), run.state());
         let (action, label) = match state {
@@ -229,13 +229,13 @@ impl RunRow {
             name: task_name_of_run(run),
             state: run_state_label(state),
             kind: run_state_class(state),
-            at: visit.clock.short_html(run.scheduled_at_unix_ms),
+            at: request.clock.short_html(run.scheduled_at_unix_ms),
             late: format_lateness(run),
-            ran: run_duration_ms(visit, run).map(format_duration).unwrap_or_default(),
+            ran: run_duration_ms(request, run).map(format_duration).unwrap_or_default(),
             worker: run.worker.clone(),
             reason: if state == RunState::Finished { String::new() } else { run.reason.clone() },
             line: last_line_beside_reason(run),
-            has_action: !action.is_empty() && visit.is_allowed(Call::Retry),
+            has_action: !action.is_empty() && request.is_allowed(Call::Retry),
             action: format!("{action} {text}"),
             label,
             id: text,
@@ -244,6 +244,6 @@ impl RunRow {
 }
 
 /// Returns a link to a run.
-pub(crate) fn run_link(visit: &PageRequest, run: &str, text: &str) -> String {
-    format!("<a href=\"{}runs/{run}\" data-key=\"o\">{}</a>", visit.up, escape(text))
+pub(crate) fn run_link(request: &PageRequest, run: &str, text: &str) -> String {
+    format!("<a href=\"{}runs/{run}\" data-key=\"o\">{}</a>", request.up, escape(text))
 }

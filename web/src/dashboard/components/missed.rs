@@ -2,7 +2,7 @@
 
 use super::charts::DAY_MS;
 use super::items::task_ref_by_id;
-use super::visit::PageRequest;
+use super::request::PageRequest;
 use crate::problem::Problem;
 use futures::future::try_join_all;
 use sched_proto::v1::{self, TaskOrder};
@@ -19,32 +19,32 @@ pub(crate) struct MissedStarts {
 }
 
 /// Returns the starts that fell into pauses in the last day and were not made up for: first from the ledgers, then from ongoing pauses.
-pub(crate) async fn find_missed_starts(visit: &PageRequest) -> Result<Vec<MissedStarts>, Problem> {
+pub(crate) async fn find_missed_starts(request: &PageRequest) -> Result<Vec<MissedStarts>, Problem> {
     let (listed, paused) =
-        tokio::try_join!(fetch_tasks(visit, TaskOrder::Missed), fetch_tasks(visit, TaskOrder::Paused))?;
-    let since = visit.clock.now - DAY_MS;
+        tokio::try_join!(fetch_tasks(request, TaskOrder::Missed), fetch_tasks(request, TaskOrder::Paused))?;
+    let since = request.clock.now - DAY_MS;
     let listed = listed.into_iter().filter(|task| task.missed_at_unix_ms.is_some_and(|at| at > since));
-    let listed = try_join_all(listed.map(|task| newest_missed_in_ledger(visit, task))).await?;
+    let listed = try_join_all(listed.map(|task| newest_missed_in_ledger(request, task))).await?;
     let mut missed: Vec<_> = listed.into_iter().flatten().collect();
     let in_pause = |task: v1::Task| {
         let starts = task.pause.clone()?.missed.filter(|starts| starts.last_unix_ms > since)?;
         Some(MissedStarts { task, starts, is_paused: true })
     };
     missed.extend(paused.into_iter().filter_map(in_pause));
-    let made_up = try_join_all(missed.iter().map(|missed| is_backfilled(visit, missed))).await?;
+    let made_up = try_join_all(missed.iter().map(|missed| is_backfilled(request, missed))).await?;
     let left = missed.into_iter().zip(made_up).filter(|(_, made_up)| !made_up);
     Ok(left.map(|(missed, _)| missed).collect())
 }
 
-async fn fetch_tasks(visit: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
-    let request = v1::ListTasksRequest { order: order.into(), limit: TASKS_MAX, ..v1::ListTasksRequest::default() };
-    Ok(visit.read_local(request).await?.tasks)
+async fn fetch_tasks(request: &PageRequest, order: TaskOrder) -> Result<Vec<v1::Task>, Problem> {
+    let call = v1::ListTasksRequest { order: order.into(), limit: TASKS_MAX, ..v1::ListTasksRequest::default() };
+    Ok(request.read_local(call).await?.tasks)
 }
 
 /// Returns the newest line about missed starts in the ledger of a task, if a pause is their reason.
-async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
-    let request = v1::GetTaskRequest { task: task_ref_by_id(task.id) };
-    let ledger = visit.read_local(request).await?.ledger;
+async fn newest_missed_in_ledger(request: &PageRequest, task: v1::Task) -> Result<Option<MissedStarts>, Problem> {
+    let call = v1::GetTaskRequest { task: task_ref_by_id(task.id) };
+    let ledger = request.read_local(call).await?.ledger;
     let line = ledger.into_iter().find(|line| line.fact() == v1::LedgerFact::Missed);
     let line = line.filter(|line| line.reason_code == "paused").map(|line| v1::LedgerMissed {
         first_unix_ms: line.first_unix_ms(),
@@ -56,23 +56,23 @@ async fn newest_missed_in_ledger(visit: &PageRequest, task: v1::Task) -> Result<
 }
 
 /// Whether the last of the missed starts has finished by now, or has an unfinished run. A backfill would leave it out then.
-async fn is_backfilled(visit: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
+async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
     let last = missed.starts.last_unix_ms;
-    let request = v1::ListRunsRequest {
+    let call = v1::ListRunsRequest {
         task: task_ref_by_id(missed.task.id),
         limit: 1,
         since_unix_ms: Some(last),
         until_unix_ms: Some(last.saturating_add(1)),
         ..v1::ListRunsRequest::default()
     };
-    let runs = visit.read_local(request).await?.runs;
+    let runs = request.read_local(call).await?.runs;
     let is_in_vain = |run: &v1::Run| matches!(run.state(), v1::RunState::Failed | v1::RunState::Terminated);
     if !runs.iter().all(is_in_vain) {
         return Ok(true);
     }
     // The outcome outlives the run.
-    let request =
+    let call =
         v1::ListOutcomesRequest { task: task_ref_by_id(missed.task.id), before_unix_ms: Some(last.saturating_add(1)) };
-    let newest = visit.read_local(request).await?.spans.pop();
+    let newest = request.read_local(call).await?.spans.pop();
     Ok(newest.is_some_and(|span| span.last_unix_ms == last && span.outcome() == v1::Mark::Finished))
 }

@@ -2,8 +2,8 @@
 
 use super::fields::Fields;
 use super::format::{ViewerClock, format_count};
+use super::request::{DashboardState, PageRequest};
 use super::text::{AnsiRenderer, Line, split_lines};
-use super::visit::{DashboardState, PageRequest};
 use crate::problem::Problem;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
@@ -190,13 +190,13 @@ pub(crate) fn parse_run_id(text: &str) -> Result<v1::RunId, Problem> {
 
 /// Reads a part of the output. Returns `None` if the worker that has it does not answer soon.
 pub(crate) async fn fetch_output_excerpt(
-    visit: &PageRequest,
+    request: &PageRequest,
     run: v1::RunId,
     attempt: u32,
     window: Window,
 ) -> Option<OutputExcerpt> {
     let offset = window.first_offset();
-    let request = LogsRequest {
+    let call = LogsRequest {
         run: Some(run),
         attempt,
         offset,
@@ -205,7 +205,7 @@ pub(crate) async fn fetch_output_excerpt(
     };
     let mut excerpt = OutputExcerpt::new(window);
     let read = async {
-        let mut chunks = visit.transport().stream(request).await?;
+        let mut chunks = request.transport().stream(call).await?;
         while !excerpt.has_more
             && let Some(chunk) = chunks.message().await?
         {
@@ -230,15 +230,15 @@ pub(crate) async fn serve_run_output(
     Path(run): Path<String>,
     parts: Parts,
 ) -> Result<Response, Problem> {
-    let visit = PageRequest::authenticate(ui, parts).await?;
-    let is_html = visit.query.has("lines");
-    let number = |name: &str| visit.query.get(name).parse::<u64>().unwrap_or(0);
+    let request = PageRequest::authenticate(ui, parts).await?;
+    let is_html = request.query.has("lines");
+    let number = |name: &str| request.query.get(name).parse::<u64>().unwrap_or(0);
     let (run, attempt) = (parse_run_id(&run)?, u32::try_from(number("attempt")).unwrap_or(0));
-    let request = LogsRequest { run: Some(run), attempt, offset: number("from"), follow: is_html, tail: None };
-    let chunks = visit.transport().stream(request).await?;
+    let call = LogsRequest { run: Some(run), attempt, offset: number("from"), follow: is_html, tail: None };
+    let chunks = request.transport().stream(call).await?;
     let (kind, body) = match is_html {
         true => {
-            let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), visit.clock.clone());
+            let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), request.clock.clone());
             painter.is_within = number("within") == 1;
             let lines = chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
             ("application/x-ndjson", Body::from_stream(lines))

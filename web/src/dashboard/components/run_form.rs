@@ -2,7 +2,7 @@
 
 use super::input::{Input, InputKind};
 use super::items::task_name;
-use super::visit::PageRequest;
+use super::request::PageRequest;
 use askama::Template;
 use askama::filters::HtmlSafe;
 use sched_core::call::Call;
@@ -27,12 +27,12 @@ impl HtmlSafe for RunForm {}
 
 impl RunForm {
     /// Returns the dialog of a task that has parameters.
-    pub(crate) fn dialog(visit: &PageRequest, task: &v1::Task) -> Option<Self> {
-        let form = Self { is_dialog: true, ..Self::new(visit, task, &[]) };
-        (visit.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)
+    pub(crate) fn dialog(request: &PageRequest, task: &v1::Task) -> Option<Self> {
+        let form = Self { is_dialog: true, ..Self::new(request, task, &[]) };
+        (request.is_allowed_for(Call::Trigger, task) && !form.inputs.is_empty()).then_some(form)
     }
 
-    pub(crate) fn new(visit: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {
+    pub(crate) fn new(request: &PageRequest, task: &v1::Task, values: &[v1::Param]) -> Self {
         let input = |(name, spec): (&String, &v1::ParamSpec)| {
             let given = values.iter().find(|param| param.key == *name).map(|param| &param.value);
             let value = given.or(spec.default.as_ref()).cloned().unwrap_or_default();
@@ -52,7 +52,7 @@ impl RunForm {
             }
         };
         Self {
-            up: visit.up.clone(),
+            up: request.up.clone(),
             task: task.id,
             title: format!("Run {}", task_name(task)),
             is_dialog: false,

@@ -11,9 +11,9 @@ use crate::dashboard::components::{
     items::{task_name, task_ref_by_id},
     output::parse_run_id,
     renders::PageContent,
+    request::{PageRequest, ZONE_COOKIE, read_form},
     search::{build_runs_request, build_tasks_request, group_hash, parse_instant},
     session::{CsrfToken, redirect, with_cookie},
-    visit::{PageRequest, ZONE_COOKIE, read_form},
 };
 use crate::problem::Problem;
 use ActionTargetKind::{Queue, Run, Scheduler, Task, Worker};
@@ -132,27 +132,27 @@ struct Action {
 }
 
 /// Carries out the action of a form.
-pub(crate) async fn submit(visit: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Response, Problem> {
+pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Response, Problem> {
     let back = return_path(form);
-    let Some(action) = Action::from_form(visit, form, key).await? else {
-        return Ok(visit.redirect(&back, false, "Unknown action."));
+    let Some(action) = Action::from_form(request, form, key).await? else {
+        return Ok(request.redirect(&back, false, "Unknown action."));
     };
     if action.items.is_empty() {
         let problem = match form.get("do").starts_with("all ") {
             true => "Nothing matches any more.",
             false => "Select something first.",
         };
-        return Ok(visit.redirect(&back, false, problem));
+        return Ok(request.redirect(&back, false, problem));
     }
     if let Some(question) = action.confirmation_question() {
-        return show_confirmation(visit, &action, question, &back).await;
+        return show_confirmation(request, &action, question, &back).await;
     }
     let outcome = match action.spec.kind {
-        ActionKind::Runs(change, resolution) => match action.change_runs(visit, change, resolution).await {
+        ActionKind::Runs(change, resolution) => match action.change_runs(request, change, resolution).await {
             Ok(outcome) => outcome,
-            Err(problem) => return Ok(visit.redirect(&back, false, &problem.failure.message)),
+            Err(problem) => return Ok(request.redirect(&back, false, &problem.failure.message)),
         },
-        _ => action.execute(visit).await,
+        _ => action.execute(request).await,
     };
     let heading = format!("{} {}", format_count(outcome.done, action.spec.target.as_ref()), action.spec.done);
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
@@ -164,10 +164,10 @@ pub(crate) async fn submit(visit: &PageRequest, form: &Fields, key: CsrfToken) -
             _ => back,
         };
         let message = if outcome.done == 1 { outcome.last } else { format!("{heading}.") };
-        return Ok(visit.redirect(&anchor, true, &message));
+        return Ok(request.redirect(&anchor, true, &message));
     }
     if let ([(item, problem)], 0) = (outcome.skipped.as_slice(), outcome.done) {
-        return Ok(visit.redirect(&back, false, &format!("{item}: {problem}")));
+        return Ok(request.redirect(&back, false, &format!("{item}: {problem}")));
     }
     let page = ResultPage {
         heading,
@@ -177,7 +177,7 @@ pub(crate) async fn submit(visit: &PageRequest, form: &Fields, key: CsrfToken) -
         fields: action.resubmit_fields(&action.cursor),
         back: &back,
     };
-    Ok(visit.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
+    Ok(request.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
 }
 
 /// Returns the page that a form is on. Only pages of the dashboard are taken.
@@ -190,7 +190,7 @@ fn return_path(form: &Fields) -> String {
 
 impl Action {
     /// Reads an action and finds its items. Returns `None` for an unknown one.
-    async fn from_form(visit: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Option<Self>, Problem> {
+    async fn from_form(request: &PageRequest, form: &Fields, key: CsrfToken) -> Result<Option<Self>, Problem> {
         let mut words = form.get("do").split_whitespace().peekable();
         let is_all = words.next_if_eq(&"all").is_some();
         let word = words.next().unwrap_or_default();
@@ -206,8 +206,8 @@ impl Action {
         let until = Instant::now() + RETRY_TIMEOUT;
         let (items, cursor) = match (is_all, spec.target) {
             (_, Scheduler) => (vec!["the scheduler".to_owned()], String::new()),
-            (true, Task) => retry_until(until, || find_matching_tasks(visit, form)).await?,
-            (true, _) => retry_until(until, || find_matching_runs(visit, form)).await?,
+            (true, Task) => retry_until(until, || find_matching_tasks(request, form)).await?,
+            (true, _) => retry_until(until, || find_matching_runs(request, form)).await?,
             // Names of workers can contain spaces.
             (false, Worker) => (vec![named.join(" ")], String::new()),
             (false, _) => match named.first() {
@@ -229,19 +229,19 @@ impl Action {
     /// Changes all runs in one call.
     async fn change_runs(
         &self,
-        visit: &PageRequest,
+        request: &PageRequest,
         change: RunChange,
         resolution: Resolution,
     ) -> Result<Outcome, Problem> {
         let ActionSpec { name, done, .. } = self.spec;
-        let request = v1::ChangeRunsRequest {
+        let call = v1::ChangeRunsRequest {
             request: self.key.step_request_key(name),
             change: change.into(),
             resolution: resolution.into(),
             runs: self.items.iter().map(|item| parse_run_id(item)).collect::<Result<_, _>>()?,
             filter: None,
         };
-        let reply = retry_until(self.until, || visit.send(request.clone())).await?;
+        let reply = retry_until(self.until, || request.send(call.clone())).await?;
         let skipped = |v1::RejectedRun { run, failure }| {
             (format_run_id(run.unwrap_or_default()), failure.unwrap_or_default().message)
         };
@@ -253,10 +253,10 @@ impl Action {
     }
 
     /// Makes a call for each item.
-    async fn execute(&self, visit: &PageRequest) -> Outcome {
+    async fn execute(&self, request: &PageRequest) -> Outcome {
         let one = |item: String| async move {
             // The key makes sure that it happens once.
-            let outcome = retry_until(self.until, || self.execute_item(visit, &item)).await;
+            let outcome = retry_until(self.until, || self.execute_item(request, &item)).await;
             (item, outcome)
         };
         let mut outcomes = stream::iter(self.items.clone()).map(one).buffer_unordered(CONCURRENT_CHANGES_MAX);
@@ -275,15 +275,15 @@ impl Action {
     }
 
     /// Makes one call. Returns what happened, in words.
-    async fn execute_item(&self, visit: &PageRequest, item: &str) -> Result<String, Problem> {
+    async fn execute_item(&self, request: &PageRequest, item: &str) -> Result<String, Problem> {
         let ActionSpec { kind, name, done, .. } = self.spec;
         let key = self.key.step_request_key(&format!("{name} {item}"));
         let task = task_ref_by_id(item.parse().unwrap_or(0));
         let fields = &self.fields;
-        let at = |field: &str| parse_instant(field, fields.get(field), &visit.clock);
+        let at = |field: &str| parse_instant(field, fields.get(field), &request.clock);
         let reply = match kind {
             ActionKind::Run => {
-                let run = visit.send(v1::TriggerRequest { request: key, task, params: Vec::new() }).await?.run;
+                let run = request.send(v1::TriggerRequest { request: key, task, params: Vec::new() }).await?.run;
                 return Ok(match run {
                     Some(run) => format!("Run {} was created.", format_run_id(run)),
                     None => "It runs when the scheduler is started.".to_owned(),
@@ -296,11 +296,11 @@ impl Action {
                     until_unix_ms: at("until")?,
                     note: fields.get("note").to_owned(),
                 };
-                visit.send(call).await?.name
+                request.send(call).await?.name
             }
-            ActionKind::Resume => visit.send(v1::ResumeRequest { request: key, task }).await?.name,
+            ActionKind::Resume => request.send(v1::ResumeRequest { request: key, task }).await?.name,
             ActionKind::Dequeue => {
-                let reply = visit.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
+                let reply = request.send(v1::DequeueRequest { request: key, task, kill: false }).await?;
                 if !reply.dependents.is_empty() {
                     let (name, others) = (reply.name.as_deref().unwrap_or(item), reply.dependents.join(", "));
                     return Ok(format!("{name}: {done}. These tasks depended on it: {others}."));
@@ -315,7 +315,7 @@ impl Action {
                     start: Some(v1::move_request::Start::AtUnixMs(start)),
                     ..v1::MoveRequest::default()
                 };
-                visit.send(call).await?.name
+                request.send(call).await?.name
             }
             ActionKind::Backfill => {
                 let (Some(from), Some(to)) = (at("from")?, at("to")?) else {
@@ -328,7 +328,7 @@ impl Action {
                     to_unix_ms: to,
                     ..v1::BackfillRequest::default()
                 };
-                let reply = visit.send(call).await?;
+                let reply = request.send(call).await?;
                 let created = format_count(reply.runs.len() as u64, "run");
                 return Ok(match reply.left_out {
                     0 => format!("{created} created."),
@@ -336,7 +336,7 @@ impl Action {
                 });
             }
             ActionKind::History => {
-                let deleted = visit
+                let deleted = request
                     .send(v1::DeleteHistoryRequest { request: key, task, ..v1::DeleteHistoryRequest::default() })
                     .await?;
                 return Ok(format!("{} deleted.", format_count(deleted.runs, "run")));
@@ -344,16 +344,16 @@ impl Action {
             ActionKind::Runs(..) => return Err(Problem::malformed("do", "Runs are changed together.")),
             ActionKind::Dismiss => {
                 let (namespace, id) = split_namespace(item);
-                visit.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
+                request.send(v1::DismissProblemRequest { request: key, namespace, id }).await?;
                 return Ok("The problem is dismissed.".to_owned());
             }
             ActionKind::RetryQueue | ActionKind::DismissQueue => {
                 let ((namespace, queue), retry) = (split_namespace(item), kind == ActionKind::RetryQueue);
-                let jobs = visit.send(v1::SettleQueueRequest { request: key, namespace, queue, retry }).await?.jobs;
+                let jobs = request.send(v1::SettleQueueRequest { request: key, namespace, queue, retry }).await?.jobs;
                 return Ok(format!("{} {done}.", format_count(jobs, "job")));
             }
             ActionKind::Drain => {
-                visit
+                request
                     .send(v1::DrainWorkerRequest {
                         request: key,
                         worker: item.to_owned(),
@@ -363,20 +363,20 @@ impl Action {
                 None
             }
             ActionKind::Undrain => {
-                visit.send(v1::UndrainWorkerRequest { request: key, worker: item.to_owned() }).await?;
+                request.send(v1::UndrainWorkerRequest { request: key, worker: item.to_owned() }).await?;
                 None
             }
             ActionKind::Start => {
-                visit.send(v1::StartRequest { request: key }).await?;
+                request.send(v1::StartRequest { request: key }).await?;
                 None
             }
             ActionKind::Shutdown => {
-                let message = format!("by {} in the dashboard", visit.access.name);
-                visit.send(v1::ShutdownRequest { request: key, message }).await?;
+                let message = format!("by {} in the dashboard", request.access.name);
+                request.send(v1::ShutdownRequest { request: key, message }).await?;
                 None
             }
             ActionKind::ClearSpool => {
-                let removed = visit.send(v1::ClearSpoolRequest { request: key }).await?.removed;
+                let removed = request.send(v1::ClearSpoolRequest { request: key }).await?.removed;
                 return Ok(format!("{} deleted.", format_count(removed, "operation")));
             }
         };
@@ -401,28 +401,28 @@ fn split_namespace(item: &str) -> (String, String) {
 }
 
 /// Finds the tasks of a page's filter, as it was when the page was rendered.
-async fn find_matching_tasks(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+async fn find_matching_tasks(request: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = filter.get("before").parse().unwrap_or(i64::MAX);
-    let request = v1::ListTasksRequest {
+    let call = v1::ListTasksRequest {
         limit: PAGE_ITEMS_MAX,
         cursor: form.get("cursor").to_owned(),
         ..build_tasks_request(&filter)
     };
-    let reply = visit.send(request).await?;
+    let reply = request.send(call).await?;
     let old = reply.tasks.iter().filter(|task| task.created_at_unix_ms <= rendered);
     Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
 }
 
 /// Finds the runs of a page's filter, or of one reason among them.
-async fn find_matching_runs(visit: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
+async fn find_matching_runs(request: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
-    let rendered = parse_instant("until", filter.get("until"), &visit.clock)?.unwrap_or(i64::MAX);
-    let mut request = build_runs_request(&filter, &visit.clock)?;
+    let rendered = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
+    let mut call = build_runs_request(&filter, &request.clock)?;
     if form.has("cursor") {
-        form.get("cursor").clone_into(&mut request.cursor);
+        form.get("cursor").clone_into(&mut call.cursor);
     }
-    let reply = visit.send(request).await?;
+    let reply = request.send(call).await?;
     let reason = form.get("reason");
     let matching = reply.runs.iter().filter(|run| {
         let is_old = run.ended_at_unix_ms.is_none_or(|at| at <= rendered);
@@ -454,7 +454,7 @@ struct ConfirmPage<'a> {
 
 /// Asks for confirmation of an action that cannot be undone.
 async fn show_confirmation(
-    visit: &PageRequest,
+    request: &PageRequest,
     action: &Action,
     (question, consequence): (&str, &str),
     back: &str,
@@ -462,7 +462,7 @@ async fn show_confirmation(
     let (all, subject) = (action.items.len(), action.spec.target);
     let what = match (action.items.as_slice(), subject) {
         ([item], Task) => {
-            let found = visit.fetch_task(item).await.unwrap_or_default().task;
+            let found = request.fetch_task(item).await.unwrap_or_default().task;
             found.as_ref().map_or_else(|| format!("task {item}"), task_name)
         }
         ([item], Run) => format!("run {item}"),
@@ -481,7 +481,7 @@ async fn show_confirmation(
         number: all,
         back,
     };
-    Ok(visit.respond_with(&PageContent::new(&format!("{}?", page.question), &page)?, &action.key, back))
+    Ok(request.respond_with(&PageContent::new(&format!("{}?", page.question), &page)?, &action.key, back))
 }
 
 #[derive(Template)]

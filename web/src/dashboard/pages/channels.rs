@@ -1,6 +1,6 @@
 //! The page of channels: where alerts go.
 
-use crate::dashboard::components::{fields::Fields, renders::PageContent, session::CsrfToken, visit::PageRequest};
+use crate::dashboard::components::{fields::Fields, renders::PageContent, request::PageRequest, session::CsrfToken};
 use crate::problem::Problem;
 use askama::Template;
 use axum::response::Response;
@@ -16,38 +16,39 @@ struct Page {
     can_change: bool,
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let channels = visit.read_local(v1::ListChannelsRequest {}).await?.channels;
-    let can_change = visit.is_allowed(Call::SetChannel);
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+    let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
+    let can_change = request.is_allowed(Call::SetChannel);
     PageContent::new("Channels", &Page { channels, can_change })
 }
 
 /// Carries out a form of the page.
-pub(crate) async fn submit(visit: &PageRequest, form: &Fields, key: &CsrfToken) -> Response {
-    let (is_good, message) = execute(visit, key, form).await.unwrap_or_else(|problem| (false, problem.failure.message));
-    visit.redirect("channels", is_good, &message)
+pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: &CsrfToken) -> Response {
+    let (is_good, message) =
+        execute(request, key, form).await.unwrap_or_else(|problem| (false, problem.failure.message));
+    request.redirect("channels", is_good, &message)
 }
 
 /// Returns whether the action went well, and what happened.
-async fn execute(visit: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<(bool, String), Problem> {
+async fn execute(request: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<(bool, String), Problem> {
     let (verb, channel) = form.get("do").split_once(' ').unwrap_or(("set", form.get("name")));
     let name = channel.to_owned();
     let step_key = key.step_request_key(&format!("{verb} {channel}"));
     match verb {
         "set" => {
             let (address, format) = (form.get("address").to_owned(), form.get("format").to_owned());
-            visit.send(v1::SetChannelRequest { request: step_key, name, address, format }).await?;
+            request.send(v1::SetChannelRequest { request: step_key, name, address, format }).await?;
             if form.has("default") {
-                set_default(visit, key, channel, true).await?;
+                set_default(request, key, channel, true).await?;
             }
         }
-        "use" | "unuse" => set_default(visit, key, channel, verb == "use").await?,
+        "use" | "unuse" => set_default(request, key, channel, verb == "use").await?,
         "delete" => {
-            visit.send(v1::DeleteChannelRequest { request: step_key, name }).await?;
+            request.send(v1::DeleteChannelRequest { request: step_key, name }).await?;
             return Ok((true, format!("{channel} is deleted.")));
         }
         "test" => {
-            let test = visit.send(v1::TestChannelRequest { name }).await?;
+            let test = request.send(v1::TestChannelRequest { name }).await?;
             let verdict = if test.accepted { "has accepted" } else { "has not accepted" };
             return Ok((test.accepted, format!("{channel} {verdict} the test message: {}", test.answer)));
         }
@@ -57,8 +58,8 @@ async fn execute(visit: &PageRequest, key: &CsrfToken, form: &Fields) -> Result<
 }
 
 /// Adds a channel to the defaults of the cluster, or removes it.
-async fn set_default(visit: &PageRequest, key: &CsrfToken, name: &str, is_default: bool) -> Result<(), Problem> {
-    let channels = visit.read_local(v1::ListChannelsRequest {}).await?.channels;
+async fn set_default(request: &PageRequest, key: &CsrfToken, name: &str, is_default: bool) -> Result<(), Problem> {
+    let channels = request.read_local(v1::ListChannelsRequest {}).await?.channels;
     let others = channels.iter().filter(|channel| channel.is_default && channel.name != name);
     let names: Vec<&str> = others.map(|channel| channel.name.as_str()).chain(is_default.then_some(name)).collect();
     let call = v1::SetConfigRequest {
@@ -66,6 +67,6 @@ async fn set_default(visit: &PageRequest, key: &CsrfToken, name: &str, is_defaul
         set: Vec::from_iter((!names.is_empty()).then(|| v1::Param::new(NOTIFY, names.join(",")))),
         unset: Vec::from_iter(names.is_empty().then(|| NOTIFY.to_owned())),
     };
-    visit.send(call).await?;
+    request.send(call).await?;
     Ok(())
 }

@@ -3,7 +3,7 @@
 use crate::dashboard::components::{
     format::{Html, escape, format_count, format_number, name_first, state_badge},
     renders::PageContent,
-    visit::PageRequest,
+    request::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -59,28 +59,28 @@ impl Table {
     }
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let (status, check) = tokio::try_join!(visit.read_from_leader(v1::StatusRequest {}), run_quick_check(visit))?;
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+    let (status, check) = tokio::try_join!(request.read_from_leader(v1::StatusRequest {}), run_quick_check(request))?;
     let tables = [
         Some(nodes_table(&status)),
-        omit_if_denied(groups_table(visit).await)?,
-        omit_if_denied(spool_table(visit).await)?,
-        omit_if_denied(calendars_table(visit).await)?,
-        omit_if_denied(settings_table(visit).await)?,
+        omit_if_denied(groups_table(request).await)?,
+        omit_if_denied(spool_table(request).await)?,
+        omit_if_denied(calendars_table(request).await)?,
+        omit_if_denied(settings_table(request).await)?,
         // The newest lines matter, and reading them needs a leader.
-        if visit.is_allowed(Call::Audit) { omit_if_denied(audit_table(visit).await)? } else { None },
+        if request.is_allowed(Call::Audit) { omit_if_denied(audit_table(request).await)? } else { None },
     ];
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;
     let page = Page {
-        is_bad: check.findings.iter().any(is_serious) || !visit.is_confirmed || is_shut_down,
-        headline: match (visit.is_confirmed, check.findings.len() as u64, is_shut_down) {
+        is_bad: check.findings.iter().any(is_serious) || !request.is_confirmed || is_shut_down,
+        headline: match (request.is_confirmed, check.findings.len() as u64, is_shut_down) {
             (false, ..) => "The cluster was not checked, because no quorum answers.".to_owned(),
             (_, _, true) => format!("The scheduler is shut down, and starts nothing. {}", status.shutdown_message),
             (_, 0, _) => "All is well.".to_owned(),
             (_, findings, _) => format!("{}.", format_count(findings, "finding")),
         },
         check,
-        may_manage: visit.is_allowed(Call::Shutdown),
+        may_manage: request.is_allowed(Call::Shutdown),
         is_shut_down,
         tables: tables.into_iter().flatten().collect(),
     };
@@ -95,11 +95,11 @@ fn omit_if_denied(table: Result<Table, Problem>) -> Result<Option<Table>, Proble
     }
 }
 
-async fn run_quick_check(visit: &PageRequest) -> Result<v1::CheckReply, Problem> {
-    if !visit.is_confirmed {
+async fn run_quick_check(request: &PageRequest) -> Result<v1::CheckReply, Problem> {
+    if !request.is_confirmed {
         return Ok(v1::CheckReply::default());
     }
-    visit.send(v1::CheckRequest { quick: true }).await
+    request.send(v1::CheckRequest { quick: true }).await
 }
 
 fn is_serious(finding: &v1::Finding) -> bool {
@@ -133,9 +133,9 @@ fn nodes_table(status: &v1::StatusReply) -> Table {
     Table::new("Nodes", columns, rows, "").with_note(note)
 }
 
-async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let request = v1::ListGroupsRequest { limit: ROWS_MAX, ..v1::ListGroupsRequest::default() };
-    let groups = visit.read_local(request).await?.groups;
+async fn groups_table(request: &PageRequest) -> Result<Table, Problem> {
+    let call = v1::ListGroupsRequest { limit: ROWS_MAX, ..v1::ListGroupsRequest::default() };
+    let groups = request.read_local(call).await?.groups;
     let rows = groups.iter().map(|group| {
         [escape(&group.name), escape(&group.namespace), format_number(group.taken), format_number(group.blocked)]
     });
@@ -143,22 +143,22 @@ async fn groups_table(visit: &PageRequest) -> Result<Table, Problem> {
     Ok(Table::new("Groups", columns, rows, "No group's capacity is in use."))
 }
 
-async fn spool_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let request = v1::ShowSpoolRequest { limit: ROWS_MAX, ..v1::ShowSpoolRequest::default() };
-    let reply = visit.read_local(request).await?;
-    let clock = &visit.clock;
+async fn spool_table(request: &PageRequest) -> Result<Table, Problem> {
+    let call = v1::ShowSpoolRequest { limit: ROWS_MAX, ..v1::ShowSpoolRequest::default() };
+    let reply = request.read_local(call).await?;
+    let clock = &request.clock;
     let rows = reply.ops.iter().map(|op| {
         let name = op.task_name.clone().unwrap_or_else(|| format!("task {}", op.task));
         [escape(&op.kind), escape(&name), clock.exact_html(op.accepted_at_unix_ms).0, escape(&op.principal)]
     });
     let columns = ["Operation", "Task", "Accepted", "By"];
-    let may_clear = visit.is_allowed(Call::ClearSpool);
+    let may_clear = request.is_allowed(Call::ClearSpool);
     Ok(Table { may_clear, ..Table::new("Spool", columns, rows, "No operation waits.") })
 }
 
-async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let calendars = visit.read_local(v1::ListCalendarsRequest::default()).await?.calendars;
-    let clock = &visit.clock;
+async fn calendars_table(request: &PageRequest) -> Result<Table, Problem> {
+    let calendars = request.read_local(v1::ListCalendarsRequest::default()).await?.calendars;
+    let clock = &request.clock;
     let rows = calendars.iter().map(|calendar| {
         [
             escape(&calendar.name),
@@ -184,8 +184,8 @@ async fn calendars_table(visit: &PageRequest) -> Result<Table, Problem> {
     Ok(Table::new("Calendars", columns, rows, "There is no calendar.").with_note(note))
 }
 
-async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let settings = visit.read_local(v1::GetConfigRequest {}).await?.settings;
+async fn settings_table(request: &PageRequest) -> Result<Table, Problem> {
+    let settings = request.read_local(v1::GetConfigRequest {}).await?.settings;
     let rows = settings.iter().map(|setting| {
         let value = escape(&setting.value);
         [escape(&setting.key), if setting.set { format!("<b>{value}</b>") } else { value }, escape(&setting.built_in)]
@@ -194,14 +194,14 @@ async fn settings_table(visit: &PageRequest) -> Result<Table, Problem> {
     Ok(Table::new("Settings", ["Setting", "Value", "Built in"], rows, "").with_note(note))
 }
 
-async fn audit_table(visit: &PageRequest) -> Result<Table, Problem> {
-    let clock = &visit.clock;
-    let request = v1::AuditRequest {
+async fn audit_table(request: &PageRequest) -> Result<Table, Problem> {
+    let clock = &request.clock;
+    let call = v1::AuditRequest {
         since_unix_ms: Some(clock.now - 86_400_000),
         limit: ROWS_MAX,
         ..v1::AuditRequest::default()
     };
-    let lines = visit.read_local(request).await?.lines;
+    let lines = request.read_local(call).await?.lines;
     let rows = lines.iter().rev().map(|line| {
         let call = escape(&line.call);
         [

@@ -11,10 +11,10 @@ use crate::dashboard::components::{
     items::{describe_schedule_of, task_name, task_ref_by_id},
     param_rows,
     renders::PageContent,
+    request::PageRequest,
     schedule_words,
     session::CsrfToken,
     task_form::{self, to_document, to_yaml},
-    visit::PageRequest,
 };
 use crate::occurrences::explain_schedule;
 use crate::problem::Problem;
@@ -87,8 +87,8 @@ impl Draft {
     }
 
     /// Returns the document with the changes of the form, and whether the form can change its command.
-    async fn resolve(&self, visit: &PageRequest) -> Result<(Result<Document, Problem>, bool), Problem> {
-        let (draft, zone) = (self.clone(), visit.clock.name.clone());
+    async fn resolve(&self, request: &PageRequest) -> Result<(Result<Document, Problem>, bool), Problem> {
+        let (draft, zone) = (self.clone(), request.clock.name.clone());
         let resolve = move || {
             let document = draft.read_yaml();
             let has_command = document.as_ref().is_ok_and(task_form::has_plain_command);
@@ -98,70 +98,70 @@ impl Draft {
             });
             (changed, has_command)
         };
-        run_blocking_with_result(&*visit.ui.node, visit.access.principal, resolve).await
+        run_blocking_with_result(&*request.ui.node, request.access.principal, resolve).await
     }
 
     /// Shows a document in one of the tabs.
-    fn open(&mut self, visit: &PageRequest, document: &Document, tab: &str) -> Result<(), Problem> {
+    fn open(&mut self, request: &PageRequest, document: &Document, tab: &str) -> Result<(), Problem> {
         self.yaml = to_yaml(document)?;
-        self.form = (tab != "yaml").then(|| task_form::read(document, &visit.clock.name));
+        self.form = (tab != "yaml").then(|| task_form::read(document, &request.clock.name));
         Ok(())
     }
 }
 
-async fn fetch_stored_task(visit: &PageRequest, task: Option<&String>) -> Result<Option<v1::Task>, Problem> {
-    visit.access.check_call(Call::Submit, None)?;
+async fn fetch_stored_task(request: &PageRequest, task: Option<&String>) -> Result<Option<v1::Task>, Problem> {
+    request.access.check_call(Call::Submit, None)?;
     let Some(task) = task else {
         return Ok(None);
     };
-    Ok(visit.fetch_task(task).await?.task)
+    Ok(request.fetch_task(task).await?.task)
 }
 
 /// Returns the document with which a new task begins.
-fn new_document(visit: &PageRequest) -> Result<Document, Problem> {
-    let namespace = visit.access.rights.namespaces.names().and_then(|names| names.iter().next());
-    let form = Fields::default().with("schedule", schedule_words::EXAMPLES[0]).with("zone", &visit.clock.name);
+fn new_document(request: &PageRequest) -> Result<Document, Problem> {
+    let namespace = request.access.rights.namespaces.names().and_then(|names| names.iter().next());
+    let form = Fields::default().with("schedule", schedule_words::EXAMPLES[0]).with("zone", &request.clock.name);
     let mut document = Document::default();
     task_form::write(&mut document, &form.with("namespace", namespace.map_or("", String::as_str)), "")?;
     Ok(document)
 }
 
 /// Shows the editor.
-pub(crate) async fn show(visit: &PageRequest, task: Option<&String>) -> Result<PageContent, Problem> {
-    let stored = fetch_stored_task(visit, task).await?;
-    let document = stored.as_ref().map_or_else(|| new_document(visit), to_document)?;
+pub(crate) async fn show(request: &PageRequest, task: Option<&String>) -> Result<PageContent, Problem> {
+    let stored = fetch_stored_task(request, task).await?;
+    let document = stored.as_ref().map_or_else(|| new_document(request), to_document)?;
     let mut draft = Draft {
         generation: stored.as_ref().map_or(0, |task| task.generation),
         stored,
         yaml: String::new(),
         form: None,
     };
-    draft.open(visit, &document, visit.query.get("tab"))?;
-    render(visit, &draft, None).await
+    draft.open(request, &document, request.query.get("tab"))?;
+    render(request, &draft, None).await
 }
 
 /// Checks or saves the submitted document.
 pub(crate) async fn submit(
-    visit: &PageRequest,
+    request: &PageRequest,
     form: &Fields,
     key: CsrfToken,
     task: Option<&String>,
 ) -> Result<Response, Problem> {
     let mut draft = Draft {
-        stored: fetch_stored_task(visit, task).await?,
+        stored: fetch_stored_task(request, task).await?,
         generation: form.get("generation").parse().unwrap_or(0),
         yaml: normalize_line_ends(form.get_all("document").next().unwrap_or_default()),
         form: (form.get("tab") == "form").then(|| form.clone()),
     };
     let carry_out = async {
-        let document = draft.resolve(visit).await?.0?;
+        let document = draft.resolve(request).await?.0?;
         let verb = form.get("do");
         if matches!(verb, "form" | "yaml") {
-            return draft.open(visit, &document, verb).map(|()| None);
+            return draft.open(request, &document, verb).map(|()| None);
         }
         check_required_fields(&draft, &document)?;
-        let task = read_task(visit, document).await?;
-        if verb == "save" { save_task(visit, &key, &draft, task).await.map(Some) } else { Ok(None) }
+        let task = read_task(request, document).await?;
+        if verb == "save" { save_task(request, &key, &draft, task).await.map(Some) } else { Ok(None) }
     };
     Ok(match carry_out.await {
         Ok(Some(redirection)) => redirection,
@@ -169,8 +169,8 @@ pub(crate) async fn submit(
             let problem = outcome.err();
             // A change whose outcome is unknown is repeated under its key. After a refusal, the corrected task is another request.
             let is_refused = problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
-            let key = if is_refused { CsrfToken::new(&visit.parts.headers) } else { key };
-            visit.respond_with(&render(visit, &draft, problem).await?, &key, form.get("back"))
+            let key = if is_refused { CsrfToken::new(&request.parts.headers) } else { key };
+            request.respond_with(&render(request, &draft, problem).await?, &key, form.get("back"))
         }
     })
 }
@@ -193,16 +193,16 @@ fn lacks_action(document: &Document) -> bool {
     !sched_document::ACTION_FIELDS.iter().any(|kind| document.has(kind))
 }
 
-async fn read_task(visit: &PageRequest, document: Document) -> Result<Task, Problem> {
-    let (zones, now) = (visit.ui.node.time_zones(), Timestamp::from_millis(visit.clock.now));
+async fn read_task(request: &PageRequest, document: Document) -> Result<Task, Problem> {
+    let (zones, now) = (request.ui.node.time_zones(), Timestamp::from_millis(request.clock.now));
     let read = move || document.to_task(&Context::for_network_document(&*zones, now, "default"));
-    Ok(run_blocking_with_result(&*visit.ui.node, visit.access.principal, read).await??)
+    Ok(run_blocking_with_result(&*request.ui.node, request.access.principal, read).await??)
 }
 
-async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) -> Result<PageContent, Problem> {
-    let (document, has_command) = draft.resolve(visit).await?;
+async fn render(request: &PageRequest, draft: &Draft, problem: Option<Problem>) -> Result<PageContent, Problem> {
+    let (document, has_command) = draft.resolve(request).await?;
     let mut groups = match &draft.form {
-        Some(form) => build_groups(visit, form, has_command, draft.stored.is_none()).await,
+        Some(form) => build_groups(request, form, has_command, draft.stored.is_none()).await,
         None => Vec::new(),
     };
     let status = problem.as_ref().map_or(StatusCode::OK, |_| StatusCode::UNPROCESSABLE_ENTITY);
@@ -221,7 +221,7 @@ async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) ->
         }
         None => failure.message,
     };
-    let up = &visit.up;
+    let up = &request.up;
     let (heading, action, cancel) = match &draft.stored {
         Some(task) => (
             format!("Edit {}", task_name(task)),
@@ -230,23 +230,23 @@ async fn render(visit: &PageRequest, draft: &Draft, problem: Option<Problem>) ->
         ),
         None => ("New task".to_owned(), format!("{up}tasks/new"), format!("{up}tasks")),
     };
-    let preview = async { build_preview(visit, document?).await }.await.map_err(|problem| problem.failure.message);
+    let preview = async { build_preview(request, document?).await }.await.map_err(|problem| problem.failure.message);
     let page = Page {
         heading,
-        action: Fields::default().with("tz", &visit.clock.name).to_url(&action),
+        action: Fields::default().with("tz", &request.clock.name).to_url(&action),
         cancel,
         draft,
         groups,
         params,
         problem,
         preview,
-        zone: &visit.clock.name,
+        zone: &request.clock.name,
     };
     Ok(PageContent { status, ..PageContent::new(&page.heading, &page)? })
 }
 
 async fn build_groups(
-    visit: &PageRequest,
+    request: &PageRequest,
     form: &Fields,
     has_command: bool,
     is_new: bool,
@@ -259,7 +259,7 @@ async fn build_groups(
         ..Input::default()
     };
     // The form works without suggestions.
-    let workers = visit.fetch_workers(SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
+    let workers = request.fetch_workers(SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
     let labels: BTreeSet<String> =
         workers.iter().flat_map(|worker| &worker.labels).map(|(key, value)| format!("{key}={value}")).collect();
     let mut what = vec![input("name", "Name", "")];
@@ -280,9 +280,9 @@ async fn build_groups(
         input("schedule", "Schedule", schedule)
             .with_placeholder("As in the YAML tab")
             .with_choices(schedule_words::EXAMPLES),
-        input("zone", "Time zone", "").with_choices(BTreeSet::from([visit.clock.name.as_str(), "UTC"])),
+        input("zone", "Time zone", "").with_choices(BTreeSet::from([request.clock.name.as_str(), "UTC"])),
     ];
-    let channels = visit.read_local(v1::ListChannelsRequest {}).await.unwrap_or_default().channels;
+    let channels = request.read_local(v1::ListChannelsRequest {}).await.unwrap_or_default().channels;
     let how = vec![
         input("worker", "Worker", "Labels that it must have, such as host=web1.")
             .with_placeholder("Any")
@@ -298,27 +298,27 @@ async fn build_groups(
 }
 
 /// Stores the task, unless another one has its name or it has changed since the form was shown.
-async fn save_task(visit: &PageRequest, key: &CsrfToken, draft: &Draft, task: Task) -> Result<Response, Problem> {
+async fn save_task(request: &PageRequest, key: &CsrfToken, draft: &Draft, task: Task) -> Result<Response, Problem> {
     let redirect_to_task = |id: u64, message: &str, warnings: &[String]| {
-        visit.redirect(
-            &format!("{}tasks/{id}", visit.up),
+        request.redirect(
+            &format!("{}tasks/{id}", request.up),
             warnings.is_empty(),
             &format!("{message} {}", warnings.join(" ")),
         )
     };
     let Some(old) = &draft.stored else {
-        let request = v1::SubmitRequest {
+        let call = v1::SubmitRequest {
             request: key.step_request_key("create"),
             task: Some(task.to_message()),
             late_ok: task.late_ok,
             document: None,
             advise: true,
         };
-        let reply = visit.send(request).await?;
+        let reply = request.send(call).await?;
         let name = reply.name.unwrap_or_else(|| format!("task {}", reply.id));
         return Ok(redirect_to_task(reply.id, &format!("{name} was created."), &reply.warnings));
     };
-    let request = v1::ApplyRequest {
+    let call = v1::ApplyRequest {
         request: key.step_request_key("update"),
         task: task_ref_by_id(old.id),
         definition: Some(v1::apply_request::Definition::Spec(task.to_message())),
@@ -326,7 +326,7 @@ async fn save_task(visit: &PageRequest, key: &CsrfToken, draft: &Draft, task: Ta
         generation: Some(draft.generation),
         ..Default::default()
     };
-    let reply = visit.send(request).await?;
+    let reply = request.send(call).await?;
     let message = match reply.result() {
         v1::ApplyResult::Created => "It had ended with the tasks that it follows, and was created anew.",
         v1::ApplyResult::Unchanged => "Nothing was changed.",
@@ -336,18 +336,18 @@ async fn save_task(visit: &PageRequest, key: &CsrfToken, draft: &Draft, task: Ta
     Ok(redirect_to_task(reply.task.unwrap_or_default().id, message, &reply.warnings))
 }
 
-async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
+async fn build_preview(request: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
     // The starts are known before the command is.
     if lacks_action(&document) {
         task_form::set(&mut document, name::ACTION_COMMAND, vec!["true".to_owned()]);
     }
-    let spec = read_task(visit, document).await?.spec;
-    visit.access.check_call(Call::Submit, Some(&spec.namespace))?;
-    let clock = &visit.clock;
-    let meaning = describe_schedule_of(visit, &spec);
+    let spec = read_task(request, document).await?.spec;
+    request.access.check_call(Call::Submit, Some(&spec.namespace))?;
+    let clock = &request.clock;
+    let meaning = describe_schedule_of(request, &spec);
     let explained = explain_schedule(
-        visit.transport(),
-        visit.access.principal,
+        request.transport(),
+        request.access.principal,
         spec,
         Timestamp::from_millis(clock.now),
         PREVIEW_STARTS_MAX,
@@ -359,15 +359,15 @@ async fn build_preview(visit: &PageRequest, mut document: Document) -> Result<Pr
     Ok(Preview {
         meaning,
         starts: times.iter().map(|at| (clock.start_html(*at), clock.relative_html(*at))).collect(),
-        notes: describe_crowded_minute(visit, &times).await.into_iter().chain(changes).collect(),
+        notes: describe_crowded_minute(request, &times).await.into_iter().chain(changes).collect(),
     })
 }
 
 /// Says if many tasks start together with the first of these times, within a day, and if the caller may know.
-async fn describe_crowded_minute(visit: &PageRequest, times: &[i64]) -> Option<String> {
-    let at = times.first().filter(|at| **at < visit.clock.now + DAY_MS && visit.is_allowed(Call::Minutes))?;
+async fn describe_crowded_minute(request: &PageRequest, times: &[i64]) -> Option<String> {
+    let at = times.first().filter(|at| **at < request.clock.now + DAY_MS && request.is_allowed(Call::Minutes))?;
     let from = at - at.rem_euclid(MINUTE_MS);
-    let reply = visit.fetch_minutes(from, from + MINUTE_MS).await.ok()?;
+    let reply = request.fetch_minutes(from, from + MINUTE_MS).await.ok()?;
     let starts: u64 = reply.ahead.iter().map(|minute| minute.expected).sum();
     let estimated = if reply.estimated { " (estimated)" } else { "" };
     (starts >= CROWDED_STARTS_MIN)

@@ -3,7 +3,7 @@
 use crate::backend::Backend;
 use crate::dashboard::components::{
     renders::PageCache,
-    visit::{DashboardState, PageRequest, confirm_quorum},
+    request::{DashboardState, PageRequest, confirm_quorum},
 };
 use crate::problem::Problem;
 use axum::extract::State;
@@ -69,8 +69,8 @@ async fn wait_for_quorum_change(node: &dyn Backend, renders: &PageCache, has_quo
 
 /// Notifies a browser of changes until its login ends.
 pub(crate) async fn stream_events(State(ui): State<DashboardState>, parts: Parts) -> Result<Response, Problem> {
-    let visit = PageRequest::authenticate(ui.clone(), parts).await?;
-    let (node, principal) = (ui.node.clone(), visit.access.principal);
+    let request = PageRequest::authenticate(ui.clone(), parts).await?;
+    let (node, principal) = (ui.node.clone(), request.access.principal);
     let end = async move {
         tokio::select! {
             () = node.wait_for_token_end(principal) => {}

@@ -6,7 +6,7 @@ use crate::dashboard::components::{
     items::{non_default_namespace, run_link, task_name},
     missed::{MissedStarts, find_missed_starts},
     renders::PageContent,
-    visit::PageRequest,
+    request::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -86,49 +86,49 @@ struct Row {
     actions: Html,
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
     let (status, paused, channels, charts) = tokio::try_join!(
-        visit.read_from_leader(v1::StatusRequest {}),
-        find_missed_starts(visit),
-        visit.read_local(v1::ListChannelsRequest {}),
-        draw_day_charts(visit)
+        request.read_from_leader(v1::StatusRequest {}),
+        find_missed_starts(request),
+        request.read_local(v1::ListChannelsRequest {}),
+        draw_day_charts(request)
     )?;
     let of_kind = |kind: ProblemKind| status.problems.iter().filter(move |problem| problem.kind == kind.as_str());
-    let rows_max = if !visit.query.has("all") { ROWS_MAX } else { usize::MAX };
+    let rows_max = if !request.query.has("all") { ROWS_MAX } else { usize::MAX };
     let sections = SECTIONS.into_iter().map(|(kind, heading, link)| Section {
         id: kind.as_str(),
         heading,
         link,
         count: of_kind(kind).count(),
-        rows: of_kind(kind).take(rows_max).map(|problem| Row::new(visit, problem)).collect(),
+        rows: of_kind(kind).take(rows_max).map(|problem| Row::new(request, problem)).collect(),
     });
     let sections = sections.chain([Section {
         id: "paused",
         heading: "Missed during a pause",
         link: "tasks?show=paused",
         count: paused.len(),
-        rows: paused.iter().map(|missed| Row::for_pause(visit, missed)).collect(),
+        rows: paused.iter().map(|missed| Row::for_pause(request, missed)).collect(),
     }]);
     let page = Page {
-        at: visit.clock.exact_html(visit.clock.now),
+        at: request.clock.exact_html(request.clock.now),
         needs_attention: !status.problems.is_empty(),
         verdict: match status.problems.len() as u64 + status.problems_omitted {
             0 => "The scheduler is healthy.".to_owned(),
             count => format!("{}.", format_count(count, "open problem")),
         },
         health: format_health(&status),
-        findings: of_kind(ProblemKind::Cluster).map(|problem| describe(visit, problem)).collect(),
+        findings: of_kind(ProblemKind::Cluster).map(|problem| describe(request, problem)).collect(),
         sections: sections.filter(|section| section.count > 0).collect(),
         activity: Html(format_activity(&status)),
-        lacks_channel: visit.is_allowed(Call::SetChannel)
+        lacks_channel: request.is_allowed(Call::SetChannel)
             && !channels.channels.iter().any(|channel| channel.is_default),
         charts,
     };
     PageContent::new("Now", &page)
 }
 
-fn describe(visit: &PageRequest, problem: &v1::Problem) -> String {
-    let text = rewrite_instants(&problem.text, |at| visit.clock.format_short(at.as_millis()));
+fn describe(request: &PageRequest, problem: &v1::Problem) -> String {
+    let text = rewrite_instants(&problem.text, |at| request.clock.format_short(at.as_millis()));
     match problem.advice.as_str() {
         "" => text,
         advice => format!("{}. What to do: {advice}.", text.trim_end_matches('.')),
@@ -136,19 +136,19 @@ fn describe(visit: &PageRequest, problem: &v1::Problem) -> String {
 }
 
 impl Row {
-    fn for_pause(visit: &PageRequest, MissedStarts { task, starts, is_paused }: &MissedStarts) -> Self {
+    fn for_pause(request: &PageRequest, MissedStarts { task, starts, is_paused }: &MissedStarts) -> Self {
         let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
         let (call, action, text) = match is_paused {
             true => (Call::Resume, format!("resume {id}"), "Resume"),
             false => (Call::Backfill, format!("backfill {id} {first} {last}"), "Catch up"),
         };
-        let has_button = visit.is_allowed(call) && (*is_paused || task.periodic);
+        let has_button = request.is_allowed(call) && (*is_paused || task.periodic);
         Self {
             id: format!("paused-{id}-{first}"),
             name: task_name(task),
             namespace: non_default_namespace(task),
             link: format!("tasks/{id}"),
-            since: visit.clock.short_html(first),
+            since: request.clock.short_html(first),
             text: format!("{}, {}", format_count(starts.count, "start"), starts.reason),
             last_line: String::new(),
             can_retry: false,
@@ -160,14 +160,15 @@ impl Row {
         }
     }
 
-    fn new(visit: &PageRequest, problem: &v1::Problem) -> Self {
+    fn new(request: &PageRequest, problem: &v1::Problem) -> Self {
         let run = problem.run.map(format_run_id);
         let is_waiting = problem.kind == ProblemKind::Waiting.as_str();
-        let mut actions =
-            Vec::from_iter(run.as_ref().map(|run| run_link(visit, run, if is_waiting { "Details" } else { "Output" })));
+        let mut actions = Vec::from_iter(
+            run.as_ref().map(|run| run_link(request, run, if is_waiting { "Details" } else { "Output" })),
+        );
         let mut add_button = |applies: bool, call: Call, action: String, text: &str| {
             let (action, key) = (escape(&action), if call == Call::Retry { "r" } else { "" });
-            if applies && visit.is_allowed(call) {
+            if applies && request.is_allowed(call) {
                 actions.push(format!("<button name=\"do\" value=\"{action}\" data-key=\"{key}\">{text}</button>"));
             }
         };
@@ -189,10 +190,10 @@ impl Row {
             name: problem.name.clone(),
             namespace: Some(problem.namespace.clone()).filter(|name| name != DEFAULT_NAMESPACE).unwrap_or_default(),
             link: own_task.map(|task| format!("tasks/{task}")).unwrap_or_default(),
-            since: problem.since_unix_ms.map(|since| visit.clock.short_html(since)).unwrap_or_default(),
-            text: describe(visit, problem),
+            since: problem.since_unix_ms.map(|since| request.clock.short_html(since)).unwrap_or_default(),
+            text: describe(request, problem),
             last_line: shortened_to(problem.output.lines().last().unwrap_or_default(), 200),
-            can_retry: problem.can_retry && visit.is_allowed(Call::Retry),
+            can_retry: problem.can_retry && request.is_allowed(Call::Retry),
             actions: Html(actions.join(" ")),
         }
     }
@@ -229,13 +230,13 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
 }
 
 /// Draws the last and the next day, each with a note. Callers with some namespaces get no charts, because they count all tasks.
-async fn draw_day_charts(visit: &PageRequest) -> Result<Option<DayCharts>, Problem> {
-    if !visit.is_allowed(Call::Minutes) {
+async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Problem> {
+    if !request.is_allowed(Call::Minutes) {
         return Ok(None);
     }
-    let clock = &visit.clock;
+    let clock = &request.clock;
     let minute = clock.now - clock.now.rem_euclid(MINUTE_MS);
-    let reply = visit.fetch_minutes(minute - DAY_MS, minute + DAY_MS).await?;
+    let reply = request.fetch_minutes(minute - DAY_MS, minute + DAY_MS).await?;
     let (past, ahead) = (reply.past, reply.ahead);
     let peak = ahead.iter().map(|minute| (minute.expected, minute.begins_unix_ms)).max();
     let all: u64 = ahead.iter().map(|minute| minute.expected).sum();

@@ -4,9 +4,9 @@ use crate::dashboard::components::{
     fields::Fields,
     format::{Html, format_duration, format_number, link},
     renders::PageContent,
+    request::PageRequest,
     search::runs_filter,
     sorting::{ROWS_PER_PAGE, cursor_link},
-    visit::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -31,19 +31,19 @@ struct Row {
     oldest: String,
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let request =
-        v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor: visit.query.get("cursor").to_owned(), namespace: None };
-    let reply = visit.read_local(request).await?;
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+    let call =
+        v1::ListQueuesRequest { limit: ROWS_PER_PAGE, cursor: request.query.get("cursor").to_owned(), namespace: None };
+    let reply = request.read_local(call).await?;
     let page = Page {
-        may_settle: visit.is_allowed(Call::SettleQueue),
-        rows: reply.queues.into_iter().map(|queue| build_row(visit, queue)).collect(),
-        more: cursor_link(&visit.query, "queues", &reply.cursor, "Next page"),
+        may_settle: request.is_allowed(Call::SettleQueue),
+        rows: reply.queues.into_iter().map(|queue| build_row(request, queue)).collect(),
+        more: cursor_link(&request.query, "queues", &reply.cursor, "Next page"),
     };
     PageContent::new("Queues", &page)
 }
 
-fn build_row(visit: &PageRequest, queue: v1::Queue) -> Row {
+fn build_row(request: &PageRequest, queue: v1::Queue) -> Row {
     let runs = runs_filter(&queue.namespace, &queue.name);
     let count = |count: u64, state: &str| {
         Html(match count {
@@ -51,7 +51,7 @@ fn build_row(visit: &PageRequest, queue: v1::Queue) -> Row {
             _ => link(&runs.with("state", state).to_url("runs"), &format_number(count)),
         })
     };
-    let age = |due: i64| format_duration(visit.clock.now.abs_diff(due));
+    let age = |due: i64| format_duration(request.clock.now.abs_diff(due));
     Row {
         item: Fields::default().with(&queue.namespace, &queue.name).to_query(),
         link: runs.to_url("runs"),

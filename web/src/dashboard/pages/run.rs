@@ -6,7 +6,7 @@ use crate::dashboard::components::{
     items::{RunRow, format_lateness, run_duration_ms, run_state_class, run_state_label},
     output::{OutputExcerpt, Window, fetch_output_excerpt, parse_run_id},
     renders::PageContent,
-    visit::PageRequest,
+    request::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -56,52 +56,53 @@ struct Page {
 /// A name with its value.
 type DetailRow = (String, Html);
 
-pub(crate) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent, Problem> {
     let id = parse_run_id(run)?;
     let (reply, newest, success, failed, lines) = tokio::try_join!(
-        fetch_run(visit, id),
-        visit.fetch_newest_runs(Some(id.task), &[], 1),
-        visit.fetch_newest_runs(Some(id.task), &[RunState::Finished], 1),
-        visit.fetch_newest_runs(Some(id.task), &[RunState::Failed], COMPARED_FAILURES_MAX),
-        visit.explain(Subject::Run(id)),
+        fetch_run(request, id),
+        request.fetch_newest_runs(Some(id.task), &[], 1),
+        request.fetch_newest_runs(Some(id.task), &[RunState::Finished], 1),
+        request.fetch_newest_runs(Some(id.task), &[RunState::Failed], COMPARED_FAILURES_MAX),
+        request.explain(Subject::Run(id)),
     )?;
     let run = reply.run.unwrap_or_default();
     let state = run.state();
     let is_over = matches!(state, RunState::Finished | RunState::Failed | RunState::Terminated);
-    let query = &visit.query;
+    let query = &request.query;
     let attempt = query.get("attempt").parse().ok().filter(|attempt| *attempt > 0).unwrap_or(run.attempts_count);
     let is_newest = attempt == run.attempts_count;
     // Output comes through the leader.
-    let read = match run.attempts_count > 0 && visit.is_confirmed {
-        true => fetch_output_excerpt(visit, id, attempt, Window::from_query(query)).await,
+    let read = match run.attempts_count > 0 && request.is_confirmed {
+        true => fetch_output_excerpt(request, id, attempt, Window::from_query(query)).await,
         false => None,
     };
     let has_worker = read.is_some();
     // The record keeps the end of the newest attempt.
     let output = read.or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail))).unwrap_or_default();
     let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
-    let differences = success.as_ref().map(|success| diff_with_last_success(visit, &run, success)).unwrap_or_default();
+    let differences =
+        success.as_ref().map(|success| diff_with_last_success(request, &run, success)).unwrap_or_default();
 
-    let file = format!("{}runs/{}/output?attempt={attempt}", visit.up, format_run_id(id));
+    let file = format!("{}runs/{}/output?attempt={attempt}", request.up, format_run_id(id));
     let is_followed = !is_over && has_worker && is_newest && output.window == Window::End;
     let page = Page {
-        up: visit.up.clone(),
-        run: RunRow::new(visit, &run),
+        up: request.up.clone(),
+        run: RunRow::new(request, &run),
         reason: run.reason.clone(),
-        summary: summary(visit, &run),
+        summary: summary(request, &run),
         lines: match state {
-            RunState::Failed => vec![describe_other_failures(visit, &run, &failed)],
+            RunState::Failed => vec![describe_other_failures(request, &run, &failed)],
             // The reason is enough.
             _ if is_over => Vec::new(),
             _ => lines,
         },
-        may_run_again: !run.params.is_empty() && visit.is_allowed(Call::Trigger),
-        buttons: buttons(visit, &run),
+        may_run_again: !run.params.is_empty() && request.is_allowed(Call::Trigger),
+        buttons: buttons(request, &run),
         // The numbers next to a parent or a child are those of children.
         neighbours: Html(match run.parent {
-            Some(parent) => format!("parent: {}", run_link(visit, parent)),
+            Some(parent) => format!("parent: {}", run_link(request, parent)),
             None if run.children.is_some() => String::new(),
-            None => neighbour_links(visit, id, newest.first(), success.as_ref()),
+            None => neighbour_links(request, id, newest.first(), success.as_ref()),
         }),
         attempt,
         find: query.get("find").to_owned(),
@@ -114,7 +115,7 @@ pub(crate) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
             false => String::new(),
         },
         file,
-        output: output.to_html(attempt, &visit.clock),
+        output: output.to_html(attempt, &request.clock),
         no_output: match output.window {
             _ if run.attempts_count == 0 => "It has not started yet.",
             _ if !has_worker => "The worker that has the output does not answer.",
@@ -122,23 +123,23 @@ pub(crate) async fn show(visit: &PageRequest, run: &str) -> Result<PageContent, 
             Window::Search(..) => "",
             _ => "The worker has dropped this part of the output.",
         },
-        facts: build_detail_rows(visit, &run),
-        children: fetch_child_rows(visit, &run).await?,
+        facts: build_detail_rows(request, &run),
+        children: fetch_child_rows(request, &run).await?,
         result: String::from_utf8_lossy(&reply.result).into_owned(),
-        success: Html(success.and_then(|success| success.id).map(|id| run_link(visit, id)).unwrap_or_default()),
+        success: Html(success.and_then(|success| success.id).map(|id| run_link(request, id)).unwrap_or_default()),
         differences,
     };
     PageContent::new(&page.run.id, &page)
 }
 
-fn run_link(visit: &PageRequest, run: v1::RunId) -> String {
+fn run_link(request: &PageRequest, run: v1::RunId) -> String {
     let run = format_run_id(run);
-    link(&format!("{}runs/{run}", visit.up), &run)
+    link(&format!("{}runs/{run}", request.up), &run)
 }
 
 /// Returns a row for each child of a run.
-async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<DetailRow>, Problem> {
-    let mut request = v1::ListRunsRequest {
+async fn fetch_child_rows(request: &PageRequest, run: &v1::Run) -> Result<Vec<DetailRow>, Problem> {
+    let mut call = v1::ListRunsRequest {
         parent: run.id,
         limit: sched_proto::limits::PAGE_ITEMS_MAX,
         ..v1::ListRunsRequest::default()
@@ -148,25 +149,25 @@ async fn fetch_child_rows(visit: &PageRequest, run: &v1::Run) -> Result<Vec<Deta
         return Ok(rows);
     }
     loop {
-        let page = visit.read_local(request.clone()).await?;
+        let page = request.read_local(call.clone()).await?;
         rows.extend(page.runs.iter().map(|child| {
-            let (link, state) = (run_link(visit, child.id.unwrap_or_default()), child.state());
+            let (link, state) = (run_link(request, child.id.unwrap_or_default()), child.state());
             let state = state_badge(&run_state_label(state), run_state_class(state));
             (child.worker.clone(), Html(format!("{link} {state} {}", escape(&child.reason))))
         }));
         if page.cursor.is_empty() {
             return Ok(rows);
         }
-        request.cursor = page.cursor;
+        call.cursor = page.cursor;
     }
 }
 
 /// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
-async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
-    let request = v1::GetRunRequest { run: Some(run) };
-    let reply = visit.read_local(request).await?;
+async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
+    let call = v1::GetRunRequest { run: Some(run) };
+    let reply = request.read_local(call).await?;
     if reply.run.as_ref().is_some_and(|run| run.state() == RunState::Running)
-        && let Ok(newer) = visit.send(request).await
+        && let Ok(newer) = request.send(call).await
     {
         return Ok(newer);
     }
@@ -174,7 +175,7 @@ async fn fetch_run(visit: &PageRequest, run: v1::RunId) -> Result<v1::GetRunRepl
 }
 
 /// Describes whether other runs of the task have failed, and for the same reason. `failed` are the newest failed runs.
-fn describe_other_failures(visit: &PageRequest, run: &v1::Run, failed: &[v1::Run]) -> String {
+fn describe_other_failures(request: &PageRequest, run: &v1::Run, failed: &[v1::Run]) -> String {
     let others: Vec<&v1::Run> = failed.iter().filter(|other| other.id != run.id).collect();
     let Some(oldest) = others.last() else {
         return "No other run in the history of this task has failed.".to_owned();
@@ -182,34 +183,34 @@ fn describe_other_failures(visit: &PageRequest, run: &v1::Run, failed: &[v1::Run
     format!(
         "{} of this task failed since {}, {} for the same reason.",
         format_count(others.len() as u64, "other run"),
-        visit.clock.format_short(oldest.scheduled_at_unix_ms),
+        request.clock.format_short(oldest.scheduled_at_unix_ms),
         others.iter().filter(|other| other.reason == run.reason).count()
     )
 }
 
-fn summary(visit: &PageRequest, run: &v1::Run) -> String {
-    let mut parts = vec![format!("Due {}", visit.clock.format_short(run.scheduled_at_unix_ms))];
+fn summary(request: &PageRequest, run: &v1::Run) -> String {
+    let mut parts = vec![format!("Due {}", request.clock.format_short(run.scheduled_at_unix_ms))];
     if run.attempts_count > 0 {
         parts.push(format_count(run.attempts_count.into(), "attempt"));
     }
-    parts.extend(run_duration_ms(visit, run).map(format_duration));
+    parts.extend(run_duration_ms(request, run).map(format_duration));
     if !run.worker.is_empty() {
         parts.push(format!("on {}", run.worker));
     }
     format!("{}.", parts.join(", "))
 }
 
-fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static str)> {
+fn buttons(request: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static str)> {
     match run.state() {
-        RunState::Failed | RunState::Terminated if visit.is_allowed(Call::Retry) && run.parent.is_none() => {
+        RunState::Failed | RunState::Terminated if request.is_allowed(Call::Retry) && run.parent.is_none() => {
             vec![("retry", "Retry")]
         }
         RunState::Pending | RunState::Assigned | RunState::Running
-            if visit.is_allowed(Call::Cancel) && !run.cancelling =>
+            if request.is_allowed(Call::Cancel) && !run.cancelling =>
         {
             vec![("cancel", "Cancel…")]
         }
-        RunState::Lost if visit.is_allowed(Call::Resolve) => {
+        RunState::Lost if request.is_allowed(Call::Resolve) => {
             vec![("failed", "It has failed"), ("finished", "It has finished"), ("again", "Start it again")]
         }
         _ => Vec::new(),
@@ -217,8 +218,13 @@ fn buttons(visit: &PageRequest, run: &v1::Run) -> Vec<(&'static str, &'static st
 }
 
 /// Returns links to the runs before and after, and to the last one that finished.
-fn neighbour_links(visit: &PageRequest, run: v1::RunId, newest: Option<&v1::Run>, success: Option<&v1::Run>) -> String {
-    let of = |number: u64| format!("{}runs/{}:{number}", visit.up, run.task);
+fn neighbour_links(
+    request: &PageRequest,
+    run: v1::RunId,
+    newest: Option<&v1::Run>,
+    success: Option<&v1::Run>,
+) -> String {
+    let of = |number: u64| format!("{}runs/{}:{number}", request.up, run.task);
     let mut links = Vec::new();
     if run.number > 1 {
         links.push(link(&of(run.number - 1), &format!("‹ Run {}", run.number - 1)));
@@ -281,8 +287,8 @@ fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt) -> String {
     parts.join(" ")
 }
 
-fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
-    let clock = &visit.clock;
+fn build_detail_rows(request: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
+    let clock = &request.clock;
     let time = |at: Option<i64>| at.map(|at| clock.exact_html(at).0).unwrap_or_default();
     let origin = match run.origin() {
         v1::RunOrigin::Manual => "a request",
@@ -290,7 +296,7 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
         v1::RunOrigin::Backfill => "a backfill",
         v1::RunOrigin::Unspecified | v1::RunOrigin::Schedule | v1::RunOrigin::After => "",
     };
-    let needs: Vec<String> = run.needs.iter().map(|needed| run_link(visit, *needed)).collect();
+    let needs: Vec<String> = run.needs.iter().map(|needed| run_link(request, *needed)).collect();
     let texts = [
         ("Due", clock.exact_html(run.scheduled_at_unix_ms).0),
         ("Started", time(run.started_at_unix_ms)),
@@ -326,8 +332,8 @@ fn build_detail_rows(visit: &PageRequest, run: &v1::Run) -> Vec<DetailRow> {
 }
 
 /// Returns the differences from the task's last finished run.
-fn diff_with_last_success(visit: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<DetailRow> {
-    let ran = |run: &v1::Run| run_duration_ms(visit, run).map(format_duration).unwrap_or_default();
+fn diff_with_last_success(request: &PageRequest, run: &v1::Run, success: &v1::Run) -> Vec<DetailRow> {
+    let ran = |run: &v1::Run| run_duration_ms(request, run).map(format_duration).unwrap_or_default();
     let params = |run: &v1::Run| {
         let params = run.params.iter().map(|param| format!("{}={}", param.key, param.value));
         params.collect::<Vec<_>>().join(" ")

@@ -6,9 +6,9 @@ use crate::dashboard::components::{
     format::{Html, ViewerClock, format_count, format_number, link, name_first},
     items::{RunRow, run_duration_ms, task_name_of_run},
     renders::PageContent,
+    request::PageRequest,
     search::{build_runs_request, effective_since, group_hash, normalized_reason},
     sorting::{ROWS_PER_PAGE, Sorting, cursor_link},
-    visit::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -69,29 +69,29 @@ struct RunsWithSameReason {
     more: Html,
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let (fields, clock) = (&visit.query, &visit.clock);
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+    let (fields, clock) = (&request.query, &request.clock);
     let sorting = Sorting::new("runs", fields);
-    let mut request = build_runs_request(fields, clock)?;
-    let is_grouped = request.states().any(|state| state != RunState::Finished);
+    let mut call = build_runs_request(fields, clock)?;
+    let is_grouped = call.states().any(|state| state != RunState::Finished);
     if !is_grouped && sorting.column.is_empty() {
-        request.limit = ROWS_PER_PAGE;
+        call.limit = ROWS_PER_PAGE;
     }
-    let since = request.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
+    let since = call.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
     let mut filter = fields.with("reason", "").with("since", &since);
     if !fields.has("until") {
         // Newer runs are not included.
         filter = filter.with("until", &clock.now.to_string());
     }
-    let v1::ListRunsReply { mut runs, cursor } = visit.read_local(request).await?;
+    let v1::ListRunsReply { mut runs, cursor } = request.read_local(call).await?;
     match sorting.column.as_str() {
         "task" => sorting.sort(&mut runs, |run| run.task_name.clone()),
         "due" => sorting.sort(&mut runs, |run| Some(run.scheduled_at_unix_ms)),
         "late" => sorting.sort(&mut runs, |run| run.late_ms),
-        "ran" => sorting.sort(&mut runs, |run| run_duration_ms(visit, run)),
+        "ran" => sorting.sort(&mut runs, |run| run_duration_ms(request, run)),
         _ => {}
     }
-    let (groups, mut count) = if is_grouped { group_by_reason(visit, &runs) } else { Default::default() };
+    let (groups, mut count) = if is_grouped { group_by_reason(request, &runs) } else { Default::default() };
     let (shown, more) = if is_grouped {
         (&[][..], cursor_link(fields, "runs", &cursor, "Older runs"))
     } else {
@@ -109,7 +109,7 @@ pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         sorting,
         count,
         filter: filter.to_query(),
-        rows: shown.iter().map(|run| RunRow::new(visit, run)).collect(),
+        rows: shown.iter().map(|run| RunRow::new(request, run)).collect(),
         groups,
         more,
     };
@@ -117,8 +117,8 @@ pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
 }
 
 /// Returns the largest groups, and a sentence that counts all.
-fn group_by_reason(visit: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
-    let (chosen, state) = (visit.query.get("reason"), visit.query.get("state"));
+fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameReason>, String) {
+    let (chosen, state) = (request.query.get("reason"), request.query.get("state"));
     let mut groups: HashMap<String, Vec<&v1::Run>> = HashMap::new();
     for run in runs {
         groups.entry(group_hash(run)).or_default().push(run);
@@ -136,7 +136,7 @@ fn group_by_reason(visit: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSameRe
     let mut groups: Vec<_> = groups.into_iter().collect();
     // The hash decides between equals, so that nothing moves.
     groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
-    let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(visit, hash, runs));
+    let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(request, hash, runs));
     (largest.collect(), count)
 }
 
@@ -152,8 +152,8 @@ fn name_tasks(runs: &[&v1::Run]) -> String {
     name_first(&Vec::from_iter(tasks), NAMED_TASKS_MAX)
 }
 
-fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSameReason {
-    let clock = &visit.clock;
+fn build_group(request: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSameReason {
+    let clock = &request.clock;
     let times = || runs.iter().map(|run| run.scheduled_at_unix_ms);
     let (first, last) = (times().min().unwrap_or(0), times().max().unwrap_or(0));
     // A group is never empty, and all its runs have the same state and reason.
@@ -164,7 +164,7 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSa
         RunState::Pending | RunState::Assigned | RunState::Running => ("all cancel", format!("Cancel {size}…")),
         _ => ("", String::new()),
     };
-    let shown = if visit.query.get("reason") == hash { runs.len() } else { ROWS_MAX.min(runs.len()) };
+    let shown = if request.query.get("reason") == hash { runs.len() } else { ROWS_MAX.min(runs.len()) };
     let rest = (runs.len() - shown) as u64;
     RunsWithSameReason {
         hash: hash.to_owned(),
@@ -172,14 +172,14 @@ fn build_group(visit: &PageRequest, hash: &str, runs: &[&v1::Run]) -> RunsWithSa
         reason: normalized_reason(runs[0]),
         tasks: name_tasks(runs),
         span: clock.range_html(first, last),
-        has_all: runs.len() > 1 && !all.is_empty() && visit.is_allowed(Call::Retry),
+        has_all: runs.len() > 1 && !all.is_empty() && request.is_allowed(Call::Retry),
         all,
         all_label: label,
-        runs: runs[..shown].iter().map(|run| RunRow::new(visit, run)).collect(),
+        runs: runs[..shown].iter().map(|run| RunRow::new(request, run)).collect(),
         more: Html(match rest {
             0 => String::new(),
             rest => link(
-                &visit.query.with("reason", hash).to_url("runs"),
+                &request.query.with("reason", hash).to_url("runs"),
                 &format!("and {}", format_count(rest, "more run")),
             ),
         }),

@@ -8,11 +8,11 @@ use crate::dashboard::components::{
     calls::{RETRY_TIMEOUT, retry_until},
     fields::Fields,
     renders::render_template,
+    request::{DashboardState, confirm_quorum, read_form},
     session::{
         self, CsrfToken, base_path, redirect, request_host, safe_redirect_target, secret_cookie, session_cookie_name,
         set_authorization_from_cookie, set_bearer_token, to_request_key, with_cookie, with_session,
     },
-    visit::{DashboardState, confirm_quorum, read_form},
 };
 use crate::problem::Problem;
 use askama::Template;

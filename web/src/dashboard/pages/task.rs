@@ -5,9 +5,9 @@ use crate::dashboard::components::{
     format::{Html, ViewerClock, escape, format_duration, link_addresses},
     items::{Condition, RunRow, TaskRow, next_start, run_duration_ms, run_link, task_ref_by_id},
     renders::PageContent,
+    request::PageRequest,
     run_form::RunForm,
     task_form::{shell_script, to_document, to_yaml},
-    visit::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -86,37 +86,37 @@ struct HistoryLine {
     row: RunRow,
 }
 
-pub(crate) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
-    let reply = visit.fetch_task(task).await?;
+pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
+    let reply = request.fetch_task(task).await?;
     let (task, ledger) = (reply.task.unwrap_or_default(), reply.ledger);
     let (lines, runs, ahead, revisions) = tokio::try_join!(
-        visit.explain(Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
-        visit.fetch_newest_runs(Some(task.id), &[], RUNS_MAX),
-        fetch_upcoming(visit, &task),
-        visit.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
+        request.explain(Subject::Task(task_ref_by_id(task.id).unwrap_or_default())),
+        request.fetch_newest_runs(Some(task.id), &[], RUNS_MAX),
+        fetch_upcoming(request, &task),
+        request.read_local(v1::ListRevisionsRequest { task: task_ref_by_id(task.id) }),
     )?;
-    let (clock, document) = (&visit.clock, to_document(&task)?);
-    let marks = build_chart_marks(visit, &runs, &ledger);
-    let mut history = build_history(visit, task.id, &runs, ledger);
+    let (clock, document) = (&request.clock, to_document(&task)?);
+    let marks = build_chart_marks(request, &runs, &ledger);
+    let mut history = build_history(request, task.id, &runs, ledger);
     history.truncate(HISTORY_LINES_MAX);
     let since = task.pause.as_ref().map(|pause| pause.since_unix_ms).or(task.failing_since_unix_ms);
     let last = runs.iter().filter(|run| run.ended_at_unix_ms.is_some() && run.state() != RunState::Terminated);
     let under_way = runs.iter().rev().filter(|run| run.ended_at_unix_ms.is_none());
     let policies = SHOWN_FIELDS.into_iter().filter(|(_, field)| document.has(field));
     let page = Page {
-        up: visit.up.clone(),
-        task: TaskRow::new(visit, &task),
-        run_form: RunForm::dialog(visit, &task),
-        may_run: visit.is_allowed_for(Call::Trigger, &task),
-        may_change: visit.is_allowed_for(Call::Pause, &task),
-        may_delete: visit.is_allowed_for(Call::DeleteHistory, &task),
+        up: request.up.clone(),
+        task: TaskRow::new(request, &task),
+        run_form: RunForm::dialog(request, &task),
+        may_run: request.is_allowed_for(Call::Trigger, &task),
+        may_change: request.is_allowed_for(Call::Pause, &task),
+        may_delete: request.is_allowed_for(Call::DeleteHistory, &task),
         is_periodic: task.periodic,
         has_movable_start: !document.has(name::SCHEDULE_CRON) && !document.has(name::SCHEDULE_MANUAL),
         condition: Condition::of(&task),
         pause_note: task.pause.as_ref().map(|pause| pause.note.clone()).unwrap_or_default(),
-        under_way: under_way.take(RUNS_UNDER_WAY_MAX).map(|run| RunRow::new(visit, run)).collect(),
+        under_way: under_way.take(RUNS_UNDER_WAY_MAX).map(|run| RunRow::new(request, run)).collect(),
         since: since.map(|at| clock.short_html(at)).unwrap_or_default(),
-        last: last.max_by_key(|run| run.ended_at_unix_ms).map(|run| RunRow::new(visit, run)),
+        last: last.max_by_key(|run| run.ended_at_unix_ms).map(|run| RunRow::new(request, run)),
         description: link_addresses(document.text(name::DESCRIPTION).unwrap_or_default()),
         action: describe_action(&task),
         policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
@@ -125,7 +125,7 @@ pub(crate) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent,
         lines: lines.into_iter().skip(1).collect(),
         durations: draw_durations(&marks, clock),
         next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
-        clock_changes: describe_daylight_saving_effects(visit, &task),
+        clock_changes: describe_daylight_saving_effects(request, &task),
         history,
         created: Html(format_creation_info(clock, &task)),
         definition: to_yaml(&document)?,
@@ -157,15 +157,15 @@ fn format_creation_info(clock: &ViewerClock, task: &v1::Task) -> String {
 }
 
 /// Returns the next occurrences.
-async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, Problem> {
-    let now = visit.clock.now;
-    let request = v1::TimelineRequest {
+async fn fetch_upcoming(request: &PageRequest, task: &v1::Task) -> Result<Vec<i64>, Problem> {
+    let now = request.clock.now;
+    let call = v1::TimelineRequest {
         from_unix_ms: now,
         to_unix_ms: now + UPCOMING_HORIZON_MS,
         task: task_ref_by_id(task.id),
         ..v1::TimelineRequest::default()
     };
-    let tasks = visit.read_local(request).await?.tasks;
+    let tasks = request.read_local(call).await?.tasks;
     let soon = tasks.into_iter().next().map(|task| task.ahead_unix_ms).unwrap_or_default();
     if !soon.is_empty() {
         return Ok(soon);
@@ -174,12 +174,12 @@ async fn fetch_upcoming(visit: &PageRequest, task: &v1::Task) -> Result<Vec<i64>
 }
 
 /// Returns the effect of the next clock changes on the schedule.
-fn describe_daylight_saving_effects(visit: &PageRequest, task: &v1::Task) -> Vec<String> {
+fn describe_daylight_saving_effects(request: &PageRequest, task: &v1::Task) -> Vec<String> {
     let changes = || {
         let spec = decode_task_spec(task)?;
         let zone = spec.time_zone().unwrap_or("UTC");
-        let recurrence = compile_schedule(&spec, &*visit.ui.node.time_zones()).ok()?;
-        let now = Timestamp::from_millis(visit.clock.now);
+        let recurrence = compile_schedule(&spec, &*request.ui.node.time_zones()).ok()?;
+        let now = Timestamp::from_millis(request.clock.now);
         let changes = recurrence.clock_changes(now, now.plus_millis(CLOCK_CHANGES_HORIZON_MS), zone);
         Some(changes.into_iter().map(|change| change.text).collect())
     };
@@ -187,12 +187,12 @@ fn describe_daylight_saving_effects(visit: &PageRequest, task: &v1::Task) -> Vec
 }
 
 /// Returns the marks to draw, oldest first.
-fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::LedgerLine]) -> Vec<Occurrence> {
-    let clock = &visit.clock;
+fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::LedgerLine]) -> Vec<Occurrence> {
+    let clock = &request.clock;
     let mut marks = Vec::with_capacity(runs.len());
     for run in runs {
         let id = format_run_id(run.id.unwrap_or_default());
-        let ms = run_duration_ms(visit, run).unwrap_or(0);
+        let ms = run_duration_ms(request, run).unwrap_or(0);
         let state = State(run.state()).to_string();
         let class = match run.state() {
             RunState::Finished => "ok",
@@ -201,7 +201,7 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
             RunState::Terminated | RunState::Unspecified => "open",
         };
         let title = format!("{id} {state}, {}, {}", clock.format_short(run.scheduled_at_unix_ms), format_duration(ms));
-        let link = format!("{}runs/{id}", visit.up);
+        let link = format!("{}runs/{id}", request.up);
         marks.push(Occurrence { class, due: run.scheduled_at_unix_ms, ms, link, title });
     }
     // Older lines are about occurrences that are not drawn.
@@ -223,21 +223,21 @@ fn build_chart_marks(visit: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledger
 }
 
 /// Returns runs and lines as one list, newest first.
-fn build_history(visit: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
+fn build_history(request: &PageRequest, task: u64, runs: &[v1::Run], ledger: Vec<v1::LedgerLine>) -> Vec<HistoryLine> {
     let of_run = |run: &v1::Run| {
-        let row = RunRow::new(visit, run);
-        HistoryLine { due: run.scheduled_at_unix_ms, run: Html(run_link(visit, &row.id, &row.id)), row }
+        let row = RunRow::new(request, run);
+        HistoryLine { due: run.scheduled_at_unix_ms, run: Html(run_link(request, &row.id, &row.id)), row }
     };
     let mut lines: Vec<HistoryLine> = runs.iter().map(of_run).collect();
     let oldest =
         runs.last().filter(|_| runs.len() >= RUNS_MAX as usize).map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
-    let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(visit, task, line));
+    let of_ledger = ledger.into_iter().filter_map(|line| ledger_history_line(request, task, line));
     lines.extend(of_ledger.filter(|line| line.due >= oldest));
     lines.sort_by_key(|line| std::cmp::Reverse(line.due));
     lines
 }
 
-fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> Option<HistoryLine> {
+fn ledger_history_line(request: &PageRequest, task: u64, line: v1::LedgerLine) -> Option<HistoryLine> {
     let (state, kind) = match line.fact() {
         LedgerFact::Unspecified => return None,
         LedgerFact::Missed => ("MISSED", "missed"),
@@ -245,7 +245,7 @@ fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> 
         LedgerFact::DrainFailed | LedgerFact::StaleReport | LedgerFact::Resolved => ("NOTE", "off"),
     };
     let [first, last] = [line.first_unix_ms, line.last_unix_ms].map(|at| at.unwrap_or(line.at_unix_ms));
-    let has_action = kind == "missed" && visit.is_allowed(Call::Backfill);
+    let has_action = kind == "missed" && request.is_allowed(Call::Backfill);
     Some(HistoryLine {
         due: last,
         run: Html(if line.count > 1 { format!("{} starts", line.count) } else { String::new() }),
@@ -253,7 +253,7 @@ fn ledger_history_line(visit: &PageRequest, task: u64, line: v1::LedgerLine) -> 
             id: format!("line-{last}"),
             state: state.to_owned(),
             kind,
-            at: visit.clock.range_html(first, last),
+            at: request.clock.range_html(first, last),
             reason: line.reason,
             has_action,
             action: format!("backfill {task} {first} {last}"),

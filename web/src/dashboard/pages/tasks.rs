@@ -5,9 +5,9 @@ use crate::dashboard::components::{
     format::{Html, format_count, format_number, link},
     items::{Condition, TaskRow, last_end, next_start, task_name},
     renders::PageContent,
+    request::PageRequest,
     search::{Search, build_tasks_request},
     sorting::{ROWS_PER_PAGE, Sorting},
-    visit::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -49,25 +49,25 @@ struct Page {
     more: Html,
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let mut fields = visit.query.clone();
-    let status = visit.read_local(v1::StatusRequest {}).await?;
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+    let mut fields = request.query.clone();
+    let status = request.read_local(v1::StatusRequest {}).await?;
     let at_most = u64::from(PAGE_ITEMS_MAX);
     // Few tasks are read whole, so that they can be counted.
     let is_small = !status.counts_hidden && status.tasks <= at_most;
     let limit = if is_small || fields.has("sort") { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
-    let request = |fields: &Fields| v1::ListTasksRequest { limit, ..build_tasks_request(fields) };
-    let mut reply = visit.read_local(request(&fields)).await?;
+    let call = |fields: &Fields| v1::ListTasksRequest { limit, ..build_tasks_request(fields) };
+    let mut reply = request.read_local(call(&fields)).await?;
     let is_search = !Search::parse(fields.get("q")).text.is_empty();
     let by_beginning = is_search && !fields.has("show") && !fields.has("within");
     if by_beginning && reply.tasks.is_empty() && reply.cursor.is_empty() {
         fields = fields.with("within", "1");
-        reply = visit.read_local(request(&fields)).await?;
+        reply = request.read_local(call(&fields)).await?;
     }
     let sorting = Sorting::new("tasks", &fields);
     sort_tasks(&sorting, &mut reply.tasks);
     let (shown, mut more) = sorting.page(&reply.tasks, &reply.cursor);
-    let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(visit, task)).collect();
+    let rows: Vec<_> = shown.iter().map(|task| TaskRow::new(request, task)).collect();
     if by_beginning && reply.cursor.is_empty() && !fields.has("within") {
         let within = fields.with("within", "1").with("cursor", "").with("skip", "").to_url("tasks");
         more.0 += &link(&within, "Names that contain this text");
@@ -75,13 +75,13 @@ pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
     let (read, is_whole) = (reply.tasks.len() as u64, reply.cursor.is_empty() && !fields.has("cursor"));
     let all = is_whole.then_some(read).or(total_task_count(&fields, &status));
     let namespaces = reply.tasks.iter().filter_map(|task| Some(task.spec.as_ref()?.namespace.clone()));
-    let allowed = visit.access.rights.all_namespaces();
+    let allowed = request.access.rights.all_namespaces();
     let allowed = allowed.names().into_iter().flatten().cloned();
     let page = Page {
-        may_change: visit.is_allowed(Call::Pause),
-        may_submit: visit.is_allowed(Call::Submit),
+        may_change: request.is_allowed(Call::Pause),
+        may_submit: request.is_allowed(Call::Submit),
         query: fields.clone(),
-        namespaces: namespaces.chain(allowed).chain(request(&fields).namespace).collect(),
+        namespaces: namespaces.chain(allowed).chain(call(&fields).namespace).collect(),
         count: match all {
             _ if !is_whole && !sorting.column.is_empty() => {
                 format!("Sorted among {} only. Narrow the search to sort all.", format_count(read, "task"))
@@ -93,7 +93,7 @@ pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
         sorting,
         // Newer tasks are not included.
-        filter: fields.with("cursor", "").with("before", &visit.clock.now.to_string()).to_query(),
+        filter: fields.with("cursor", "").with("before", &request.clock.now.to_string()).to_query(),
         rows,
         has_exact_count: all.is_some(),
         all_count: all.map_or_else(|| format!("the first {}", format_number(at_most)), format_number),

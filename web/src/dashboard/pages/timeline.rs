@@ -4,8 +4,8 @@ use crate::dashboard::components::{
     charts::{DAY_MS, Range, draw_starts_chart, draw_time_axis, draw_timeline_row, p99_bucket},
     format::{Html, ViewerClock, format_count, format_duration, link},
     renders::PageContent,
+    request::PageRequest,
     search::{Search, parse_instant, runs_filter},
-    visit::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -60,15 +60,15 @@ struct HourLateness {
     is_late: bool,
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
-    let (fields, clock) = (&visit.query, &visit.clock);
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
+    let (fields, clock) = (&request.query, &request.clock);
     let from = parse_instant("from", fields.get("from"), clock)?;
     let to = parse_instant("to", fields.get("to"), clock)?;
     let is_default = from.is_none() && to.is_none();
     let from = from.unwrap_or(if is_default { clock.now - DEFAULT_HALF_RANGE_MS } else { clock.now });
     let range = Range { from, to: to.unwrap_or(from.saturating_add(DAY_MS)) };
     let search = Search::parse(fields.get("q"));
-    let request = v1::TimelineRequest {
+    let call = v1::TimelineRequest {
         from_unix_ms: range.from,
         to_unix_ms: range.to,
         namespace: search.namespace,
@@ -77,15 +77,15 @@ pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         limit: ROWS_MAX,
         ..v1::TimelineRequest::default()
     };
-    let reply = visit.read_local(request).await?;
-    let may_count = visit.is_allowed(Call::Minutes);
+    let reply = request.read_local(call).await?;
+    let may_count = request.is_allowed(Call::Minutes);
     let minutes = match may_count {
-        true => draw_starts_chart(&visit.fetch_minutes(range.from, range.to).await?, range, clock),
+        true => draw_starts_chart(&request.fetch_minutes(range.from, range.to).await?, range, clock),
         false => String::new(),
     };
     let wants_lateness = may_count && fields.has("late");
     let lateness = match wants_lateness {
-        true => hourly_lateness(&visit.fetch_minutes(clock.now - 7 * DAY_MS, clock.now).await?, clock),
+        true => hourly_lateness(&request.fetch_minutes(clock.now - 7 * DAY_MS, clock.now).await?, clock),
         false => Vec::new(),
     };
     let hint = match (reply.more, fields.has("q")) {
@@ -97,7 +97,7 @@ pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
         from: clock.format_for_input(range.from),
         to: clock.format_for_input(range.to),
         query: fields.get("q").to_owned(),
-        ranges: Html(range_links(visit, range)),
+        ranges: Html(range_links(request, range)),
         minutes,
         axis: draw_time_axis(range, clock),
         rows: reply.tasks.iter().map(|task| task_row(task, range, clock.now)).collect(),
@@ -135,14 +135,14 @@ fn task_row(task: &v1::TimelineTask, range: Range, now: i64) -> Row {
 }
 
 /// Returns links to other ranges.
-fn range_links(visit: &PageRequest, range: Range) -> String {
-    let (fields, now) = (&visit.query, visit.clock.now);
+fn range_links(request: &PageRequest, range: Range) -> String {
+    let (fields, now) = (&request.query, request.clock.now);
     let to = |name: &str, from: i64, to: i64| {
         let fields = fields.with("from", &from.to_string()).with("to", &to.to_string());
         link(&fields.to_url("timeline"), name)
     };
     let length = range.to.saturating_sub(range.from);
-    let (evening, morning) = night_range(&visit.clock);
+    let (evening, morning) = night_range(&request.clock);
     [
         to("Tonight", evening, morning),
         to("Last 24 hours", now - DAY_MS, now),

@@ -7,9 +7,9 @@ use crate::dashboard::components::{
     items::task_ref_by_id,
     output::parse_run_id,
     renders::PageContent,
+    request::PageRequest,
     run_form::{FIELD_PREFIX, RunForm},
     session::CsrfToken,
-    visit::PageRequest,
 };
 use crate::problem::Problem;
 use axum::response::Response;
@@ -18,32 +18,32 @@ use sched_proto::show::format_run_id;
 use sched_proto::v1;
 
 /// Shows the form, with the values of the run that the link names as `like`.
-pub(crate) async fn show(visit: &PageRequest, task: &str) -> Result<PageContent, Problem> {
-    visit.access.check_call(Call::Trigger, None)?;
-    let task = visit.fetch_task(task).await?.task.unwrap_or_default();
-    let earlier = match visit.query.get("like") {
+pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageContent, Problem> {
+    request.access.check_call(Call::Trigger, None)?;
+    let task = request.fetch_task(task).await?.task.unwrap_or_default();
+    let earlier = match request.query.get("like") {
         "" => None,
-        run => visit.read_local(v1::GetRunRequest { run: Some(parse_run_id(run)?) }).await?.run,
+        run => request.read_local(v1::GetRunRequest { run: Some(parse_run_id(run)?) }).await?.run,
     };
-    let form = RunForm::new(visit, &task, &earlier.unwrap_or_default().params);
+    let form = RunForm::new(request, &task, &earlier.unwrap_or_default().params);
     PageContent::new(&form.title, &form)
 }
 
 /// Creates the run and leads to it, or shows the form again.
 pub(crate) async fn submit(
-    visit: &PageRequest,
+    request: &PageRequest,
     fields: &Fields,
     key: &CsrfToken,
     task: &str,
 ) -> Result<Response, Problem> {
-    let task = visit.fetch_task(task).await?.task.unwrap_or_default();
+    let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let params = read_values(&task, fields);
-    let mut form = RunForm::new(visit, &task, &params);
+    let mut form = RunForm::new(request, &task, &params);
     // The back button shows a form with the same key. With other values, it asks for another run.
     let values = params.iter().map(|param| (&param.key, &param.value));
     let step_key = key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
     let call = v1::TriggerRequest { request: step_key, task: task_ref_by_id(task.id), params };
-    let (page, message) = match visit.send(call).await.map(|reply| reply.run.map(format_run_id)) {
+    let (page, message) = match request.send(call).await.map(|reply| reply.run.map(format_run_id)) {
         Ok(Some(run)) => (format!("runs/{run}"), format!("Run {run} was created.")),
         Ok(None) => (format!("tasks/{}", task.id), "It runs when the scheduler is started.".to_owned()),
         Err(Problem { status, failure }) => {
@@ -52,10 +52,10 @@ pub(crate) async fn submit(
                 None => form.problem = failure.message,
             }
             let content = PageContent { status, ..PageContent::new(&form.title, &form)? };
-            return Ok(visit.respond_with(&content, key, fields.get("back")));
+            return Ok(request.respond_with(&content, key, fields.get("back")));
         }
     };
-    Ok(visit.redirect(&format!("{}{page}", visit.up), true, &message))
+    Ok(request.redirect(&format!("{}{page}", request.up), true, &message))
 }
 
 /// Returns the values of a form. A required field that was left empty has none.

@@ -5,8 +5,8 @@ use crate::dashboard::components::{
     format::{Html, format_count, format_duration, link},
     items::RunRow,
     renders::PageContent,
+    request::PageRequest,
     sorting::{ROWS_PER_PAGE, cursor_link},
-    visit::PageRequest,
 };
 use crate::problem::Problem;
 use askama::Template;
@@ -44,23 +44,23 @@ struct WorkerCard {
     history: String,
 }
 
-pub(crate) async fn show(visit: &PageRequest) -> Result<PageContent, Problem> {
+pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> {
     let (reply, held, ended) = tokio::try_join!(
-        visit.fetch_workers(ROWS_PER_PAGE, visit.query.get("cursor")),
-        visit.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
-        visit.fetch_newest_runs(None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
+        request.fetch_workers(ROWS_PER_PAGE, request.query.get("cursor")),
+        request.fetch_newest_runs(None, &[RunState::Assigned, RunState::Running], PAGE_ITEMS_MAX),
+        request.fetch_newest_runs(None, &[RunState::Finished, RunState::Failed], ENDED_RUNS_READ_MAX)
     )?;
     let page = Page {
-        may_drain: visit.is_allowed(Call::DrainWorker),
-        cards: reply.workers.into_iter().map(|worker| build_card(visit, worker, &held, &ended)).collect(),
-        more: cursor_link(&visit.query, "workers", &reply.cursor, "Next page"),
+        may_drain: request.is_allowed(Call::DrainWorker),
+        cards: reply.workers.into_iter().map(|worker| build_card(request, worker, &held, &ended)).collect(),
+        more: cursor_link(&request.query, "workers", &reply.cursor, "Next page"),
     };
     PageContent::new("Workers", &page)
 }
 
-fn build_card(visit: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: &[v1::Run]) -> WorkerCard {
+fn build_card(request: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: &[v1::Run]) -> WorkerCard {
     let own = held.iter().rev().filter(|run| run.worker == worker.name).take(RUNS_SHOWN_MAX);
-    let runs: Vec<RunRow> = own.map(|run| RunRow::new(visit, run)).collect();
+    let runs: Vec<RunRow> = own.map(|run| RunRow::new(request, run)).collect();
     let mut tasks = BTreeSet::new();
     let ended = ended.iter().filter(|run| run.worker == worker.name && tasks.insert(run.id.map(|id| id.task)));
     let query = Fields::default().with("q", &format!("worker:{}", worker.name));
@@ -75,13 +75,13 @@ fn build_card(visit: &PageRequest, worker: v1::Worker, held: &[v1::Run], ended: 
         drained_since: worker
             .drain
             .as_ref()
-            .map(|drain| visit.clock.short_html(drain.since_unix_ms))
+            .map(|drain| request.clock.short_html(drain.since_unix_ms))
             .unwrap_or_default(),
         other_runs: Html(match u64::from(worker.running).saturating_sub(runs.len() as u64) {
             0 => String::new(),
             others => link(&query.with("state", "running").to_url("runs"), &format_count(others, "other run")),
         }),
-        ended: ended.take(RUNS_SHOWN_MAX).map(|run| RunRow::new(visit, run)).collect(),
+        ended: ended.take(RUNS_SHOWN_MAX).map(|run| RunRow::new(request, run)).collect(),
         history: query.to_url("runs"),
         runs,
         worker,

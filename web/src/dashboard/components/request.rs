@@ -76,7 +76,7 @@ const TABS: [(&str, &str); 8] = [
 #[derive(Template)]
 #[template(path = "layout.html")]
 struct Layout<'a> {
-    visit: &'a PageRequest,
+    request: &'a PageRequest,
     up: &'a str,
     version: &'a str,
     current_tab: &'a str,
@@ -189,7 +189,7 @@ impl PageRequest {
         let message = Fields::parse(message.unwrap_or_default().as_bytes());
         let path = self.parts.uri.path().strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
         let page = Layout {
-            visit: self,
+            request: self,
             up: &self.up,
             version: assets::version(),
             current_tab: path.split('/').next().unwrap_or_default(),
