@@ -1,4 +1,7 @@
-//! All that the HTTP API and the dashboard know of their node.
+//! The interface through which the HTTP API and the dashboard reach their node.
+//!
+//! The node implements [`Backend`], so this crate does not depend on it. The trait gives no access to the tables. Instead,
+//! [`InProcessTransport`] makes ordinary gRPC calls without a network, so HTTP requests pass the same checks as all other clients.
 
 use crate::problem::Problem;
 use axum::http::request::Parts;
@@ -22,20 +25,20 @@ use tonic::body::Body;
 use tonic::{Status, Streaming};
 use tower::Service;
 
-/// Memory for one request body and all that is made of it.
+/// Maximum memory for one request body and the values parsed from it.
 pub(crate) const BODY_MEMORY_BYTES_MAX: usize = 64 * 1024 * 1024;
 
-/// A node. Its state is reached only by calls, so tokens, fair queuing, leader forwarding, limits and errors are those of gRPC.
+/// The node that serves HTTP. Its state is reached only by gRPC calls, so their authentication, limits and leader forwarding apply.
 #[tonic::async_trait]
 pub trait Backend: Send + Sync {
-    /// Answers a gRPC call as if it had arrived on the client port.
+    /// Serves a gRPC call as if it had arrived on the client port.
     async fn call(&self, request: Request<Body>) -> Response<Body>;
 
     /// Authenticates the caller of a request before its body is read. A request for a change needs the right to all of `calls`, and counts
     /// against the token's rate.
     async fn authenticate(&self, request: &Parts, calls: &[Call]) -> Result<Access, Status>;
 
-    /// Waits until a caller's token has ended.
+    /// Waits until a caller's token has expired or was revoked.
     async fn wait_for_token_end(&self, caller: Principal);
 
     /// Waits until the node begins to stop.
@@ -47,10 +50,10 @@ pub trait Backend: Send + Sync {
     /// Returns an item for each change of the state or of the leader.
     fn subscribe_to_changes(&self) -> BoxStream<'static, ()>;
 
-    /// Does blocking work on another thread, when the caller has its turn. It fails if the work panics.
+    /// Runs blocking work on another thread, with fair queuing among callers. Fails if the work panics.
     async fn run_blocking(&self, caller: Principal, work: Box<dyn FnOnce() + Send>) -> Result<(), Status>;
 
-    /// Reserves memory until the result is dropped. It fails if other requests have it.
+    /// Reserves memory until the permit is dropped. Fails if other requests have left too little.
     fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status>;
 
     /// Returns the leader's client address, if the node knows it.
@@ -59,16 +62,16 @@ pub trait Backend: Send + Sync {
     /// Returns the time of the node's clock.
     fn now(&self) -> Timestamp;
 
-    /// Returns its time zone data.
+    /// Returns the node's time zone data.
     fn time_zones(&self) -> Arc<dyn Zones + Send + Sync>;
 
     /// Returns the fingerprint of the cluster key, for new tokens.
     fn fingerprint(&self) -> Fingerprint;
 
-    /// Returns the address at which browsers see the dashboard; empty if none is set.
+    /// Returns the public URL of the dashboard; empty if none is configured.
     fn public_url(&self) -> &str;
 
-    /// Returns its sign-on with identity providers.
+    /// Returns the service that signs people on with identity providers.
     fn sign_on(&self) -> &dyn SignOn;
 }
 
@@ -81,13 +84,13 @@ pub enum SignOnGoal {
     CommandLine,
 }
 
-/// The steps of a sign-on. They are no calls, because their caller has no token yet.
+/// The steps of a sign-on. They are not gRPC calls, because the person has no token yet.
 #[tonic::async_trait]
 pub trait SignOn: Send + Sync {
     /// Returns the names of the identity providers.
     fn providers(&self) -> Vec<String>;
 
-    /// Returns the address of the provider's page, and a ticket that the browser must bring back to `redirect_url`.
+    /// Returns the URL of the provider's login page, and a ticket that the browser must bring back to `redirect_url`.
     async fn begin(
         &self,
         request: &Parts,
@@ -96,7 +99,7 @@ pub trait SignOn: Send + Sync {
         goal: SignOnGoal,
     ) -> Result<(String, String), Status>;
 
-    /// Exchanges the ticket, and the `state` and `code` of the provider's answer, for a token. An error stands in place of the code.
+    /// Exchanges the ticket for a token. `answer` holds the `state` that the provider sent back, and either its `code` or its error.
     async fn finish(
         &self,
         request: &Parts,
@@ -109,7 +112,7 @@ pub trait SignOn: Send + Sync {
     fn client_address(&self) -> &str;
 }
 
-/// Does work that grows with a request on another thread, and returns its result.
+/// Runs expensive work, such as parsing a large body, on another thread, and returns its result.
 pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     node: &dyn Backend,
     caller: Principal,
@@ -120,7 +123,7 @@ pub(crate) async fn run_blocking_with_result<T: Send + 'static>(
     result.await.map_err(|_| Problem::new(FailureKind::Internal, "the work has no result"))
 }
 
-/// Carries calls to the node, with the token, trace and connection of a request. Without a token, each is refused.
+/// Passes gRPC calls to the node in this process, with the token, trace and connection details of an HTTP request.
 #[derive(Clone)]
 pub(crate) struct InProcessTransport {
     pub(crate) node: Arc<dyn Backend>,

@@ -1,7 +1,8 @@
 //! The web side of a node: the HTTP API under `/v1`, and the dashboard under `/ui`.
 //!
-//! Both read input, make calls, and show the replies. They have no rules of their own and no access to the tables: all that they know of the
-//! node is the trait [`Backend`].
+//! Both read input, make calls, and show the replies. They have no rules of their own and no access to the tables: they see the node only
+//! through the trait [`Backend`]. That keeps their behaviour equal to that of the command line. Listening, TLS and the checking of tokens
+//! are left to the node.
 
 #![forbid(unsafe_code)]
 #![deny(clippy::print_stdout, clippy::print_stderr)]
@@ -20,7 +21,7 @@ pub use dashboard::sign_on_url;
 use axum::Router;
 use std::sync::Arc;
 
-/// Returns all routes. Needs a tokio runtime, on which a task follows the node's changes until it stops.
+/// Returns all routes. Must be called within a tokio runtime: it spawns a task that watches the node for changes.
 pub fn routes(node: &Arc<dyn Backend>) -> Router {
     api::routes(node).merge(dashboard::routes(node))
 }

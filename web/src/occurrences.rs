@@ -1,4 +1,7 @@
-//! The next occurrences of a definition, with the calendars that it names.
+//! Computes the next occurrences of a task definition, for the API and for the preview in the task editor.
+//!
+//! The definition need not be stored yet, so only its calendars are fetched from the node. The search can be slow, and runs on another
+//! thread.
 
 use crate::backend::{InProcessTransport, run_blocking_with_result};
 use crate::problem::Problem;
@@ -19,7 +22,7 @@ pub(crate) async fn explain_schedule(
     after: Timestamp,
     count: u32,
 ) -> Result<ScheduleExplanation, Problem> {
-    // The jitter of a task without a name is known only to the cluster.
+    // The jitter is seeded with the task's name. For a nameless task only the cluster knows the seed, so its jitter is left out.
     spec.bounds.jitter = spec.bounds.jitter.zip(spec.name.as_ref()).map(|(mut jitter, name)| {
         jitter.seed = hash::stable_hash(name.as_bytes());
         jitter

@@ -1,4 +1,7 @@
-//! Errors as `application/problem+json` (RFC 9457), with the fields of a [`Failure`].
+//! The error type of this crate: a [`Failure`] with an HTTP status.
+//!
+//! Rejections and gRPC errors convert into it and keep their message, so all front ends use the same words. The API sends it as
+//! `application/problem+json` (RFC 9457), and the dashboard shows the message on a page.
 
 use axum::body::Body;
 use axum::http::{Response, StatusCode, header};
@@ -57,12 +60,12 @@ impl Problem {
         Self { status: StatusCode::BAD_REQUEST, failure }
     }
 
-    /// Returns the same with another status.
+    /// Replaces the HTTP status.
     pub(crate) fn with_status(self, status: StatusCode) -> Self {
         Self { status, ..self }
     }
 
-    /// Whether the request was refused for this reason.
+    /// Whether the failure is of this kind.
     pub(crate) fn has_kind(&self, kind: FailureKind) -> bool {
         self.failure.kind() == kind
     }
@@ -111,7 +114,7 @@ impl From<Status> for Problem {
     }
 }
 
-/// Returns the kind of an error that carries no failure, for example of a message that is too large.
+/// Maps a gRPC code to a kind, for errors without an attached [`Failure`], such as tonic's "message too large".
 fn to_failure_kind(code: Code) -> FailureKind {
     match code {
         Code::InvalidArgument | Code::OutOfRange => FailureKind::Invalid,

@@ -90,7 +90,7 @@ struct CreateToken {
     calls_per_second_max: Option<u32>,
 }
 
-/// Creates a token that its user sends with each request. Only this answer contains the token: a repeated request is refused.
+/// Creates a bearer token. Only this response contains the token, so a repeated request is rejected.
 async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult {
     let role = body.role;
     let name = body.name.unwrap_or_default();
@@ -105,7 +105,7 @@ async fn create_token(input: &ParsedRequest, body: CreateToken) -> HandlerResult
         workers: body.workers,
         queues: body.queues,
         labels: body.labels,
-        // Workers are many, and their tokens are not renewed.
+        // Tokens of workers do not expire by default, because nothing renews them on all those machines.
         lifetime_ms: lifetime.or((!role.parse().is_ok_and(Role::is_for_workers)).then_some(DEFAULT_TOKEN_LIFETIME_MS)),
         calls_per_second_max: body.calls_per_second_max,
         ..v1::CreateTokenRequest::default()

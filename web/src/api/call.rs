@@ -38,7 +38,7 @@ pub(super) use call;
 
 /// A field of the request `R`.
 pub(super) struct Field<R, T> {
-    /// Its name, after that of the field which contains it: `rules.http`.
+    /// Dotted path of the field in the request, such as `rules.http`.
     pub(super) path: &'static str,
     pub(super) of: fn(&mut R) -> &mut T,
 }
@@ -54,11 +54,11 @@ impl<R: UnaryRpc, T> Field<R, T> {
     }
 }
 
-/// Makes a request, before the fields of the row are set.
+/// Creates the initial gRPC request. The steps then fill in its fields.
 type Start<R> = Box<dyn Fn(&ParsedRequest) -> Result<R, Problem> + Send + Sync>;
 /// Fills a part of a request.
 type Step<R> = Box<dyn Fn(&ParsedRequest, &mut R) -> Result<(), Problem> + Send + Sync>;
-/// Makes the request for a task from the options that a route shares with a verb of the command line.
+/// Builds the gRPC request for a task from options of type `T`, which the command line uses too.
 type ToMessage<T, R> = fn(&T, &str, &RequestScope<'_>) -> Result<R, Rejection>;
 
 /// A plain route that lacks only the form of its response.
@@ -75,7 +75,7 @@ struct DeletedObject {
     deleted: String,
 }
 
-/// Sources of the request.
+/// Methods that say where the fields of the gRPC request come from.
 impl<R: UnaryRpc> PlainRoute<R> {
     pub(super) fn new(method: Method, path: &'static str, summary: &'static str) -> Self {
         Self {
@@ -174,9 +174,9 @@ impl<R: UnaryRpc> PlainRoute<R> {
     }
 }
 
-/// Forms of the response.
+/// Methods that complete the route by choosing its response.
 impl<R: UnaryRpc> PlainRoute<R> {
-    /// Serves the route. `T` is the type of the document with which `respond` responds.
+    /// Completes the route with a function that turns the reply into a response. `T` describes that response in OpenAPI.
     pub(super) fn respond<T: JsonSchema>(
         self,
         respond: impl Fn(&ParsedRequest, R::Reply) -> HandlerResult + Copy + Send + Sync + 'static,

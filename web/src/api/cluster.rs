@@ -119,7 +119,7 @@ fn setting_param(key: &str, value: &Value) -> Result<v1::Param, Rejection> {
     }
 }
 
-/// Reads the settings of the body; `null` returns one to its built-in value.
+/// Reads the settings of the body. `null` resets a setting to its built-in value.
 fn config_request(input: &ParsedRequest) -> Result<v1::SetConfigRequest, Problem> {
     let (mut set, mut unset) = (Vec::new(), Vec::new());
     for (key, value) in &input.fields {

@@ -1,7 +1,8 @@
 //! The HTTP API: the calls of the gRPC services as JSON, under `/v1`.
 //!
-//! [`table`] lists all routes. Most are rows that [`mod@call`] serves; the others have a handler. A reply is its own JSON, as on the
-//! command line.
+//! [`table`] lists all routes. The router, the checks of parameters and the OpenAPI document are derived from that list, so they cannot
+//! disagree. Most routes are rows that [`mod@call`] serves; the others have a handler. Replies are serialized as they are, to the same JSON
+//! that the command line prints. Permissions and all other rules are left to the node.
 
 mod access;
 mod alerts;
@@ -44,7 +45,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     for route in table::routes() {
         let node = node.clone();
         let handler = move |request: Request| route.handle_request(node.clone(), request);
-        // The table has only usual methods.
+        // The conversion fails only for non-standard methods, which no route uses.
         let Ok(method) = MethodFilter::try_from(route.method.clone()) else {
             continue;
         };
@@ -53,7 +54,7 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
     router.method_not_allowed_fallback(handle_wrong_method)
 }
 
-/// Answers a request whose path has no such method. The router adds the header `Allow`.
+/// Rejects a method that the path does not support. The router adds the header `Allow`.
 async fn handle_wrong_method(request: Request) -> Problem {
     let path = request.uri().path().strip_prefix(PREFIX).unwrap_or_default();
     // Like the router, this prefers a fixed path such as `/runs/retry` to `/runs/{run}`.
@@ -65,7 +66,7 @@ async fn handle_wrong_method(request: Request) -> Problem {
     Problem::new(FailureKind::Unsupported, detail).with_status(StatusCode::METHOD_NOT_ALLOWED)
 }
 
-/// Answers a request to a path that does not exist.
+/// Responds to a request for a path that does not exist.
 pub fn handle_unknown_path(request: &Request) -> Response {
     let path = request.uri().path();
     let detail = format!(

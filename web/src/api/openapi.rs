@@ -106,7 +106,7 @@ fn describe_operation(route: &Route, generator: &mut SchemaGenerator, problem: &
 fn path_parameter_schema(name: &str) -> Value {
     match name {
         "run" => json!({ "type": "string", "pattern": "^[0-9]{1,19}:[0-9]{1,9}$" }),
-        // Many readers would round it as a number.
+        // A node id is a string, because many JSON parsers round 64-bit numbers.
         "node" => json!({ "type": "string", "pattern": "^[0-9]{1,20}$" }),
         "token" => json!({ "type": "integer", "minimum": 0, "maximum": u64::MAX }),
         _ => json!({ "type": "string", "minLength": 1 }),
@@ -117,7 +117,7 @@ fn query_parameter(name: &str, mut schema: Value) -> Value {
     let help = schema.as_object_mut().and_then(|schema| schema.remove("description"));
     let mut described = json!({ "name": name, "in": "query", "description": help, "schema": schema });
     if schema["type"] == "boolean" {
-        // `?failing` is enough.
+        // A flag needs no value: `?failing` means `?failing=true`.
         described["allowEmptyValue"] = true.into();
     }
     described
@@ -127,7 +127,7 @@ fn header_parameter(name: &str, text: &str, schema: &Value) -> Value {
     json!({ "name": name, "in": "header", "description": text, "schema": schema })
 }
 
-/// Adds `null` to the values of a field. It stands for an absent one.
+/// Allows `null` for a field, which means the same as omitting the field.
 fn make_nullable(mut schema: Value) -> Value {
     if let Some(Value::Array(words)) = schema.get_mut("enum") {
         words.push(Value::Null);
@@ -168,7 +168,7 @@ fn body_schema(route: &Route, generator: &mut SchemaGenerator) -> Option<Value> 
     })
 }
 
-/// Returns the status of an answer without an error.
+/// Returns the HTTP status of a successful response.
 fn success_status(route: &Route) -> &'static str {
     match (&route.method, route.path) {
         (&Method::POST, "/tasks" | "/tasks/{task}/run") | (&Method::PUT, "/tasks/{task}") => "2XX",
@@ -205,7 +205,7 @@ fn success_response(route: &Route, generator: &mut SchemaGenerator, problem: &Va
     response
 }
 
-/// Returns the links to operations on the task or run of an answer.
+/// For a route that creates a task or run, returns OpenAPI links to the operations that take its id.
 fn response_links(route: &Route) -> Option<Value> {
     let (path, id) = match (&route.method, route.path) {
         (&Method::POST, "/tasks") | (&Method::PUT, "/tasks/{task}") => ("task", "$response.body#/id"),

@@ -124,7 +124,7 @@ enum Outcome {
     Refused,
 }
 
-// A text that was cut within a surrogate pair must not cost a worker all its reports.
+// A string that tolerates invalid Unicode. Otherwise output that was cut within a surrogate pair would fail the worker's whole poll.
 #[derive(Default, JsonSchema)]
 struct Text(String);
 
@@ -368,7 +368,7 @@ impl AttemptToStart {
         let Action::Worker(action) = job.action else {
             return Err(WireError::Action);
         };
-        // This also limits the depth, so that one payload cannot make the whole answer unreadable for a worker.
+        // Parsing also limits the nesting depth, so that one payload cannot make the whole response unreadable for a worker.
         let is_json = serde_json::from_slice::<Value>(&action.payload).is_ok();
         let payload = is_json.then(|| String::from_utf8_lossy(action.payload.trim_ascii()).into_owned());
         let is_binary = payload.is_none() && !action.payload.is_empty();

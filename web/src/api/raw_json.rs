@@ -1,4 +1,5 @@
-//! Parts of JSON texts, as they were written. Payloads and results pass through a node unchanged, and a result needs no memory for a tree.
+//! Reads and writes parts of JSON verbatim. So payloads and results pass through a node unchanged, and a result is never parsed into a
+//! tree.
 //!
 //! `RawValue` of serde_json does the same, but `.cargo/deny.toml` forbids its feature.
 
@@ -9,7 +10,7 @@ use serde::de::IgnoredAny;
 pub(super) fn elements(json: &[u8]) -> impl Iterator<Item = &[u8]> {
     let mut rest = json;
     std::iter::from_fn(move || {
-        // A bracket, comma or colon comes before each.
+        // Skip the bracket, comma or colon that precedes each element.
         let start = rest.trim_ascii_start().get(1..)?.trim_ascii_start();
         let mut values = serde_json::Deserializer::from_slice(start).into_iter::<IgnoredAny>();
         values.next()?.ok()?;
@@ -30,9 +31,9 @@ pub(super) fn member<'a>(object: &'a [u8], name: &str) -> Option<&'a [u8]> {
     }
 }
 
-/// Writes a struct that has fields, and before them a member whose value is JSON already, if there is one.
+/// Serializes a non-empty struct. If `value` is given, inserts it verbatim as the first member, under `name`.
 pub(super) fn write_with_member(fields: &impl Serialize, name: &str, value: Option<&str>) -> String {
-    // Such structs have only texts as keys, so they can always be written.
+    // All keys are strings, so serializing cannot fail.
     let object = serde_json::to_string(fields).unwrap_or_default();
     match value.zip(object.strip_prefix('{')) {
         Some((value, rest)) => format!("{{\"{name}\":{value},{rest}"),

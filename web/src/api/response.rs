@@ -1,4 +1,4 @@
-//! Answers: JSON documents and pages of them.
+//! Responses: JSON documents, and pages of lists.
 
 use super::route::{HandlerResult, ParsedRequest, ResponseKind};
 use crate::problem::Problem;
@@ -8,19 +8,19 @@ use sched_proto::v1::FailureKind;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Answers with a document, in one line.
+/// Responds with a value as one line of JSON.
 pub(super) fn json_response<T: Serialize>(value: &T) -> Response {
     // All keys of these documents are strings, so serializing cannot fail.
     encoded_json_response(serde_json::to_vec(value).unwrap_or_default())
 }
 
-/// Answers with a document that is written already.
+/// Responds with JSON that is already serialized.
 pub(super) fn encoded_json_response(mut body: Vec<u8>) -> Response {
     body.push(b'\n');
     ([(header::CONTENT_TYPE, "application/json")], body).into_response()
 }
 
-/// Adds the generation of an object as its `ETag`. An object that is gone has none.
+/// Adds the generation of an object as its `ETag`. Generation 0 means that the object is gone, and adds no header.
 pub(super) fn with_generation_etag(response: Response, generation: u64) -> Response {
     let tag = (generation > 0).then(|| [(header::ETAG, format!("\"{generation}\""))]);
     (tag, response).into_response()
@@ -37,7 +37,7 @@ pub(super) struct Page {
     pub(super) cursor: String,
 }
 
-/// Answers with a page of documents, under the name that the route states. `cursor` is empty for the last one.
+/// Responds with one page of a list, under the JSON key that the route declares. `cursor` is empty for the last page.
 pub(super) fn page_response<T: Serialize>(input: &ParsedRequest, items: Vec<T>, cursor: &str) -> HandlerResult {
     let ResponseKind::Page(name, _) = input.route.output else {
         return Err(Problem::new(FailureKind::Internal, "the route has no pages"));

@@ -31,21 +31,21 @@ use std::error::Error;
 use std::sync::Arc;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Memory that a value of JSON or YAML takes at most once it is parsed, without its text.
+/// Upper estimate of the memory for one parsed JSON or YAML value, not counting the contents of strings.
 const PARSED_VALUE_BYTES_MAX: usize = 320;
-/// Largest body in JSON that is parsed in place. That takes less time than to wake a thread.
+/// JSON bodies up to this size are parsed on the current thread, which is faster than waking another thread.
 const INLINE_PARSE_BYTES_MAX: usize = 4096;
-/// The same for a body that goes straight into a struct, which is much faster.
+/// Like [`INLINE_PARSE_BYTES_MAX`], for a body that is deserialized straight into a struct, which is much faster.
 const INLINE_STRUCT_BYTES_MAX: usize = 64 * 1024;
 /// Result of a handler.
 pub(super) type HandlerResult = Result<Response, Problem>;
-/// Answers a request whose parameters and body were read.
+/// Produces the response to a parsed request.
 type Handler = Box<dyn Fn(ParsedRequest) -> BoxFuture<'static, HandlerResult> + Send + Sync>;
 /// Returns the schema of a body.
 type SchemaFn = fn(&mut SchemaGenerator) -> schemars::Schema;
 
-/// Describes a route: its method, path and gRPC calls; its handler, with the request structs that it takes from the `query` or the `body`;
-/// the type of its answer, and a summary.
+/// Declares a route with a handler. In order: method, path, gRPC calls, the handler with the structs that it takes from the `query` or
+/// `body`, the type of the response, and a summary.
 macro_rules! route {
     ($method:ident $path:literal [$($call:ident),*] $handler:ident $(($($place:ident: $request:ty),+))? => $response:ty, $summary:literal) => {
         Route::new(axum::http::Method::$method, $path, &[$(sched_core::call::Call::$call),*], $summary)
@@ -66,10 +66,10 @@ pub(super) const NAMESPACE_FILTER: &str = "Only this namespace";
 /// Help for `namespace` where it filters a list, or qualifies the parameter `task`.
 pub(super) const NAMESPACE_OF_TASKS: &str = "Only this namespace; with a name in `task`, the namespace of that name";
 
-/// A route: the router, OpenAPI and the errors about wrong requests come from it.
+/// The declaration of a route. The router, the OpenAPI document and the checks of requests are derived from it.
 pub(super) struct Route {
     pub(super) method: Method,
-    /// Below `/v1`.
+    /// Path without the prefix `/v1`.
     pub(super) path: &'static str,
     /// The gRPC calls that it makes.
     pub(super) calls: &'static [Call],
@@ -90,13 +90,13 @@ pub(super) enum BodyKind {
     Nothing,
     /// A JSON object with the fields of a request struct.
     Fields,
-    /// The same, for a handler that parses it into a struct of bounded size. It needs none of the memory that requests compete for.
+    /// Like `Fields`, but the handler parses the body itself. The resulting struct is of bounded size, so no memory is reserved.
     Unparsed,
     /// One task document.
     Task,
     /// A list of task documents.
     Tasks,
-    /// The same, or an empty list.
+    /// A list of task documents that may be empty.
     TaskSet,
     /// A merge patch of a task document.
     Patch,
@@ -104,7 +104,7 @@ pub(super) enum BodyKind {
     Settings,
 }
 
-/// Content of an answer.
+/// Content of a response.
 #[derive(Clone, Copy)]
 pub(super) enum ResponseKind {
     /// A document.
@@ -116,7 +116,7 @@ pub(super) enum ResponseKind {
 }
 
 impl Route {
-    /// Describes a route without parameters and body. A task in its path brings the parameter `namespace`.
+    /// Creates a route without a body. It has no query parameters, except `namespace` if the path contains `{task}`.
     pub(super) fn new(method: Method, path: &'static str, calls: &'static [Call], summary: &'static str) -> Self {
         let route = Self {
             method,
@@ -169,7 +169,7 @@ impl Route {
         Self { compares: true, ..self }
     }
 
-    /// Answers with pages of documents, under this name.
+    /// Declares the response to be a page of a list, with the items under the JSON key `name`.
     pub(super) fn with_paged_response(mut self, name: &'static str) -> Self {
         if let ResponseKind::One(schema) = self.output {
             self.output = ResponseKind::Page(name, schema);
@@ -177,24 +177,24 @@ impl Route {
         self
     }
 
-    /// Answers with text.
+    /// Declares the response to be text instead of JSON.
     pub(super) fn with_text_response(self, content_type: &'static str) -> Self {
         Self { output: ResponseKind::Text(content_type), ..self }
     }
 
-    /// Whether it changes something.
+    /// Whether the route changes state.
     pub(super) fn is_mutating(&self) -> bool {
         self.method != Method::GET
     }
 
-    /// Whether it has this path. A name in braces stands for any part.
+    /// Whether a path belongs to this route. A name in braces matches any non-empty segment.
     pub(super) fn matches_path(&self, path: &str) -> bool {
         let fits = |(own, given): (&str, &str)| own == given || (own.starts_with('{') && !given.is_empty());
         let (own, given) = (self.path.split('/'), path.split('/'));
         own.clone().count() == given.clone().count() && own.zip(given).all(fits)
     }
 
-    /// Answers a request to a route.
+    /// Parses a request, runs the handler, and adds the headers that all responses share.
     pub(super) async fn handle_request(&'static self, node: Arc<dyn Backend>, request: Request) -> Response {
         let now = node.now();
         let key = match self.is_mutating().then(|| IdempotencyKey::from_headers(request.headers(), now)).transpose() {
@@ -248,7 +248,8 @@ impl Route {
             let bytes = read_body(&input.parts, body).await?;
             let is_quick = bytes.len() <= INLINE_PARSE_BYTES_MAX && is_json(content_type(&input.parts));
             let memory = estimate_body_memory(&bytes, is_json(content_type(&input.parts)))?;
-            // Nothing is made of such a body, and a request that waits would keep the memory from others.
+            // A route that takes no body parses nothing, so it reserves no memory. A long wait would otherwise keep that memory from other
+            // requests.
             if !matches!(self.body, BodyKind::Nothing) {
                 input.memory = Some(node.reserve_memory(memory)?);
             }
@@ -262,9 +263,10 @@ impl Route {
     }
 }
 
-/// Estimates the memory for a body and all that is made of it.
+/// Estimates the memory for a body and the values parsed from it.
 fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
-    // YAML has more line breaks than JSON, and begins items without one. The last three bytes end NEL, LS and PS.
+    // Count the bytes that can start a value. YAML has more of them: `-`, `?`, CR, and the last bytes of the Unicode line breaks NEL, LS
+    // and PS.
     let marks: &[u8] = if is_json { b"{[,\n" } else { b"{[,\n\r-?\x85\xa8\xa9" };
     let values = body.iter().filter(|byte| marks.contains(byte)).count();
     let memory = 4 * body.len() + PARSED_VALUE_BYTES_MAX * values;
@@ -275,7 +277,7 @@ fn estimate_body_memory(body: &[u8], is_json: bool) -> Result<usize, Problem> {
     Ok(memory)
 }
 
-/// Reads a body. The port limits its time and memory.
+/// Reads a body. The node's server limits the time and memory that receiving it may take.
 async fn read_body(parts: &Parts, body: Body) -> Result<Bytes, Problem> {
     let too_large = || {
         let problem = format!("is larger than {MESSAGE_BYTES_MAX} bytes; send the tasks in several requests");
@@ -413,14 +415,14 @@ pub(super) struct ParsedRequest {
     pub(super) fields: Map<String, Value>,
     documents: Mutex<Vec<Document>>,
     unparsed: Mutex<Bytes>,
-    /// Only for changes.
+    /// Idempotency key; empty for requests that only read.
     pub(super) key: IdempotencyKey,
     pub(super) condition: Precondition,
     /// The caller.
     pub(super) principal: Principal,
     /// When the request arrived, by this node's clock.
     pub(super) now: Timestamp,
-    /// Reserved for the body.
+    /// Keeps the memory for the parsed body reserved until the request is dropped.
     memory: Option<OwnedSemaphorePermit>,
 }
 
@@ -473,7 +475,7 @@ impl ParsedRequest {
         std::mem::take(&mut self.documents.lock())
     }
 
-    /// Does work that grows with the request on another thread.
+    /// Runs expensive work, such as parsing a large body, on another thread.
     pub(super) async fn offload<T: Send + 'static>(
         &self,
         work: impl FnOnce() -> T + Send + 'static,
@@ -481,7 +483,7 @@ impl ParsedRequest {
         run_blocking_with_result(&*self.node, self.principal, work).await
     }
 
-    /// Makes a call. A change without a key of its own gets that of the HTTP request.
+    /// Makes a gRPC call. If the message needs a request key and has none, it gets the idempotency key of the HTTP request.
     pub(super) async fn call_grpc<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, Problem> {
         self.transport().unary(request.with_request_key(|| self.key.to_request_key(""))).await
     }
@@ -490,7 +492,7 @@ impl ParsedRequest {
         InProcessTransport::new(&self.node, &self.parts)
     }
 
-    /// Returns the task of the path, as a message has it.
+    /// Returns the task that the path names, in its gRPC form.
     pub(super) fn path_task(&self) -> v1::TaskRef {
         to_wire::task_ref(&self.task_ref_from_path())
     }
@@ -506,7 +508,7 @@ impl ParsedRequest {
         self.request_scope().namespace.unwrap_or("default")
     }
 
-    /// Returns what the names and times of the request refer to.
+    /// Returns the namespace and the current time, against which names and relative times are resolved.
     pub(super) fn request_scope(&self) -> RequestScope<'_> {
         RequestScope { namespace: self.query.get(NAMESPACE).and_then(Value::as_str), now: self.now, zone: None }
     }
@@ -517,7 +519,7 @@ impl ParsedRequest {
     }
 }
 
-/// Reads a number that is sent as a text.
+/// Parses a number that was sent as a string.
 pub(super) fn parse_number(name: &str, text: &str) -> Result<u64, Problem> {
     let problem = || format!("{:?} is not a number, for example 7", truncate_for_message(text));
     text.parse().map_err(|_| Rejection::invalid(name, problem()).into())

@@ -57,7 +57,7 @@ impl Schema {
         self.check(values)
     }
 
-    /// Returns the values without `null`, which stands for an absent one.
+    /// Checks values against the schema, and drops each `null`, which counts as an omitted field.
     ///
     /// # Errors
     /// A field is unknown, is required and missing, or is outside its range.
@@ -67,7 +67,7 @@ impl Schema {
             let is_too_large = value.as_u64().zip(field["maximum"].as_u64()).is_some_and(|(given, most)| given > most);
             let is_other_word =
                 value.is_string() && field["enum"].as_array().is_some_and(|words| !words.contains(value));
-            // No field is a list of lists, but serde would read a struct from the inner one.
+            // Reject nested lists. No field has that type, but serde would accept the inner list as a struct.
             if let Some(list) = value.as_array().into_iter().flatten().find(|item| item.is_array()) {
                 return Err(wrong_value_error(name, list, field.get("items").unwrap_or(field)));
             }
@@ -148,14 +148,14 @@ fn normalize_field_schema(mut field: Value) -> Value {
     field
 }
 
-/// Gives a text of a query the type of its field. A text that does not fit stays one, and is refused later.
+/// Converts a query value to the JSON type of its field. A value that does not convert stays a string, and is rejected later.
 fn parse_query_value(field: &Value, text: &str) -> Value {
     let is_instant = field["title"].as_str().is_some_and(|title| title.starts_with("an instant"));
     match (field["type"].as_str(), text) {
         (Some("boolean"), "" | "1" | "true") => true.into(),
         (Some("boolean"), "0" | "false") => false.into(),
         (Some("integer"), _) => text.parse::<u64>().map_or_else(|_| text.into(), Value::from),
-        // Words are also written in capitals, as in documents.
+        // Accept enum values in capitals too, because responses write them that way.
         _ if field.get("enum").is_some() => text.to_lowercase().into(),
         // A plus sign that is not encoded arrives as a space.
         _ if is_instant => text.replace(' ', "+").into(),

@@ -1,4 +1,4 @@
-//! The table of routes: each gRPC call has one beside its handler, or a reason below.
+//! The table of all routes. A test checks that each gRPC call has a route, or a stated reason to have none.
 
 use super::route::Route;
 use super::{access, alerts, cluster, openapi, output, poll, queues, runs, tasks, upcoming, watch};

@@ -29,7 +29,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use std::collections::BTreeMap;
 
-/// How often a ledger is read again because it grew in between.
+/// Maximum number of tries to read a task's runs without its ledger changing meanwhile.
 const LEDGER_READS_MAX: u32 = 5;
 /// Occurrences when the caller does not say how many.
 const OCCURRENCES_DEFAULT: u32 = 5;
@@ -107,7 +107,7 @@ async fn check_document(input: &ParsedRequest, document: Document) -> Result<Res
     if !is_quick {
         return input.offload(check).await;
     }
-    // A batch lets other requests go between its documents.
+    // Yield now and then, so that a large batch does not delay other requests.
     tokio::task::coop::consume_budget().await;
     Ok(check())
 }
@@ -120,7 +120,7 @@ async fn read_task(input: &ParsedRequest) -> Result<Task, Problem> {
     Ok(check_document(input, document).await??)
 }
 
-/// Checks the documents of a request. A mistake in one refuses all of them.
+/// Checks the documents of a request. One invalid document rejects the whole request.
 async fn read_tasks(input: &ParsedRequest) -> Result<Vec<Task>, Problem> {
     let documents = input.take_documents();
     if documents.len() > SUBMIT_MANY_ITEMS_MAX {
@@ -290,7 +290,7 @@ fn trigger_request(_: &ParsedRequest, body: TriggerRunRequest) -> Result<v1::Tri
 fn triggered_response(_: &ParsedRequest, reply: v1::RunReply) -> HandlerResult {
     Ok(match reply.run {
         Some(run) => created_response(format!("../../runs/{}", format_run_id(run)), &reply),
-        // It waits in the spool until the scheduler is started.
+        // No run exists yet: the trigger waits in the spool until the scheduler is started.
         None => (StatusCode::ACCEPTED, json_response(&reply)).into_response(),
     })
 }

@@ -68,8 +68,8 @@ async fn watch(input: &ParsedRequest, watch: WatchQuery) -> HandlerResult {
     Ok(([(header::CONTENT_TYPE, "text/event-stream")], [(BUFFERING_HEADER, "no")], body).into_response())
 }
 
-/// Writes an event for clients that do not follow the standard. Many forget the id of an event without data, so each event has some. Others
-/// remember an id before they have the rest of its event, and would miss an event that is cut off, so the id comes last.
+/// Encodes an event, working around two common bugs of clients. Many ignore the id of an event without data, so every event has data.
+/// Others store the id before the event is complete, and would skip an event that was cut off, so the id comes last.
 fn encode_event(event: WatchEvent) -> Bytes {
     let id = event.id;
     let (name, data) = match event.event {

@@ -67,8 +67,8 @@ pub(crate) fn routes(node: &Arc<dyn Backend>) -> Router {
         .with_state(ui)
 }
 
-/// Redirects to the first page. Where a proxy has removed a path, this one may have had no slash at its end, so only the whole path is
-/// right.
+/// Redirects to the first page. Behind a proxy with a path prefix the target is absolute: the browser's URL may lack the final slash, and a
+/// relative target would then lose the prefix.
 async fn redirect_to_dashboard(State(ui): State<DashboardState>, parts: Parts) -> Response {
     match session::base_path(&*ui.node, &parts).as_str() {
         "/" => redirect("ui/now"),
@@ -76,7 +76,7 @@ async fn redirect_to_dashboard(State(ui): State<DashboardState>, parts: Parts) -
     }
 }
 
-/// Answers a request without a valid login: with the login page, or an error for a script or a form.
+/// Authenticates a request. Without a valid login, a GET is redirected to the login page, and other methods get an error.
 impl FromRequestParts<DashboardState> for PageRequest {
     type Rejection = Response;
 
@@ -95,15 +95,15 @@ impl FromRequestParts<DashboardState> for PageRequest {
 /// Shows a page.
 async fn show_page(request: PageRequest) -> Response {
     let change = *request.ui.changes.borrow();
-    // The viewer's own action is on the page that follows it.
+    // Bypass the cache right after an action, so that the viewer sees its effect.
     let rendered = if request.has_message() {
         render(&request).await
     } else {
         let rendered = request.ui.renders.get_or_render(request.cache_key(), change, render(&request)).await;
         let of_token = [FailureKind::Unauthenticated, FailureKind::Denied];
         match rendered {
-            // The error may concern the token of another viewer who asked first. So may `Overloaded`, but rendering once more for each
-            // viewer would add to the load.
+            // A cached error may concern the token of the viewer who rendered first, so render again with this viewer's token. `Overloaded`
+            // is not retried, because that would add to the load.
             Err(problem) if of_token.into_iter().any(|kind| problem.has_kind(kind)) => render(&request).await,
             rendered => rendered,
         }

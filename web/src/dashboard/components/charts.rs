@@ -8,9 +8,9 @@ use std::fmt::Write as _;
 const WIDTH: i64 = 1000;
 /// Height of bars.
 const HEIGHT: u64 = 60;
-/// Maximum number of labels below a chart: on a phone they just fit.
+/// Maximum number of labels below a chart. More would not fit on a phone.
 const LABELS_MAX: i64 = 12;
-/// Distances of labels, in minutes.
+/// Possible intervals between the labels of a time axis, in minutes.
 const LABEL_STEP_MINUTES: [i64; 10] = [5, 15, 30, 60, 120, 180, 360, 720, 1440, 2880];
 
 /// A path under construction. Coordinates are whole numbers, which is exact enough and short.
@@ -20,7 +20,7 @@ struct Path(String);
 impl Path {
     /// Adds a rectangle.
     fn add_rectangle(&mut self, x: i64, y: i64, width: i64, height: i64) {
-        // Writing into a text cannot fail.
+        // Writing to a string cannot fail.
         let _ = write!(self.0, "M{x} {y}h{width}v{height}h-{width}z");
     }
 
@@ -85,7 +85,7 @@ impl Range {
     }
 }
 
-/// Totals of one step of a range.
+/// Totals of the minutes that one bar covers.
 #[derive(Clone, Copy, Default, Debug)]
 struct BarTotals {
     started: u64,
@@ -100,7 +100,7 @@ pub(crate) const DAY_MS: i64 = 86_400_000;
 /// Maximum number of bars in a chart.
 const BARS_MAX: u64 = 96;
 
-/// Draws starts and failures of each few minutes, and after now the expected starts. Minutes without a leader are bars of full height.
+/// Draws a bar chart of past starts and failures, and of expected starts. Minutes without a leader are bars of full height.
 pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &ViewerClock) -> String {
     let minutes = (range.length() / MINUTE_MS).unsigned_abs().max(1);
     let per_step = minutes.div_ceil(BARS_MAX);
@@ -109,7 +109,7 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     let step_ms = MINUTE_MS * per_step.cast_signed();
     // An instant outside the range gets an index that has no bar.
     let place = |at: i64| usize::try_from((at - range.from).div_euclid(step_ms)).unwrap_or(usize::MAX);
-    // Nothing is known about the time before the first minute.
+    // A minute without a record had no leader. Such gaps count only after the first record, because nothing is known before it.
     let mut next = None;
     let add_gaps = |bars: &mut [BarTotals], from: Option<i64>, to: i64| {
         for missing in (from.unwrap_or(to)..to).step_by(MINUTE_MS as usize) {
@@ -127,7 +127,7 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
         add_gaps(&mut bars, next, at);
         next = Some(at + MINUTE_MS);
     }
-    // The totals of a minute are written in the next one.
+    // The last two minutes do not count as gaps, because a minute's totals are written only during the next minute.
     add_gaps(&mut bars, next, clock.now.min(range.to).saturating_sub(2 * MINUTE_MS));
     for minute in &reply.ahead {
         if let Some(bar) = bars.get_mut(place(minute.begins_unix_ms)) {
@@ -137,7 +137,7 @@ pub(crate) fn draw_starts_chart(reply: &v1::MinutesReply, range: Range, clock: &
     let most = bars.iter().map(|bar| bar.started.max(bar.failed).max(bar.expected)).max();
     let most = 2 * round_up(most.unwrap_or(0).div_ceil(2));
     let height = |value: u64| {
-        // The smallest value can still be seen.
+        // Round up, so that even the smallest value is visible.
         i64::try_from(value.saturating_mul(HEIGHT).div_ceil(most)).unwrap_or(0)
     };
     let [mut started, mut failed, mut gaps, mut expected] = <[Path; 4]>::default();
@@ -198,7 +198,7 @@ pub(crate) fn p99_bucket(mut counts: impl Iterator<Item = u64> + Clone) -> Optio
     })
 }
 
-/// Returns the next number that is easy to read on an axis.
+/// Rounds up to a number that is easy to read on an axis, such as 15 or 300.
 fn round_up(value: u64) -> u64 {
     let unit = 10_u64.pow(value.max(1).ilog10());
     match value <= unit.saturating_add(unit / 2) && value > unit {
@@ -241,7 +241,7 @@ pub(crate) fn draw_time_axis(range: Range, clock: &ViewerClock) -> String {
         let format = if step < 1440 * MINUTE_MS && !is_midnight { "%H:%M" } else { "%-d %b" };
         let text = clock.to_zoned(at).map_or_else(String::new, |at| at.strftime(format).to_string());
         at = end;
-        // One at the right edge would be cut.
+        // A label at the right edge would be cut off.
         if x > WIDTH - 40 {
             break;
         }
@@ -265,7 +265,7 @@ pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64)
         (x, (range.x_position(to) - x).max(3))
     };
     if task.ended as usize > task.runs.len() {
-        // Too many to tell them apart: a band up to the first one that is drawn.
+        // The reply has only the newest runs. Draw the older runs as one band.
         let first = task.runs.last().map_or(now, |run| run.scheduled_at_unix_ms);
 
         dense += &draw_dense_band("past", part(range.from, first));
@@ -315,7 +315,7 @@ pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64)
 /// An occurrence of one task.
 #[derive(Clone, Debug)]
 pub(crate) struct Occurrence {
-    /// Class of its mark.
+    /// CSS class of its bar.
     pub(crate) class: &'static str,
     pub(crate) due: i64,
     /// How long it took.
@@ -324,9 +324,9 @@ pub(crate) struct Occurrence {
     pub(crate) title: String,
 }
 
-/// Places for bars in the chart of durations, so that few runs do not get wide bars.
+/// The chart of durations has space for at least this many bars, so that a few runs do not get very wide bars.
 const DURATION_SLOTS_MIN: usize = 10;
-/// Dates below the chart of durations.
+/// Maximum number of date labels below the chart of durations.
 const DURATION_DATES_MAX: usize = 6;
 
 /// Draws the durations of one task's occurrences, given oldest first. Returns nothing if there are none.
@@ -373,7 +373,7 @@ pub(crate) fn draw_durations(all: &[Occurrence], clock: &ViewerClock) -> String 
         ("skip-mark", "skipped"),
     ];
     let drawn = kinds.into_iter().filter(|(class, _)| all.iter().any(|one| one.class == *class));
-    // The list of runs has the same in words.
+    // The chart is hidden from screen readers, because the list of runs has the same information.
     format!(
         "<figure aria-hidden=\"true\"><svg class=\"chart\">{}{bars}</svg><svg class=\"hours\">{dates}</svg>{}</figure>",
         draw_value_axis(top, format_duration),

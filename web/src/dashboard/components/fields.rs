@@ -2,7 +2,7 @@
 
 use axum::http::Uri;
 
-/// Names with their texts, in order. A name can occur several times.
+/// Pairs of name and value, in order. A name can occur several times.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Fields(Vec<(String, String)>);
 
@@ -17,7 +17,7 @@ impl Fields {
         Self::parse(uri.query().unwrap_or_default().as_bytes())
     }
 
-    /// Returns the first text of a name without spaces around it, or an empty one.
+    /// Returns the first value of a field, trimmed; an empty string if the field is absent.
     pub(crate) fn get(&self, name: &str) -> &str {
         let found = self.0.iter().find(|(known, _)| known == name);
         found.map_or("", |(_, text)| text.trim())
@@ -28,12 +28,12 @@ impl Fields {
         !self.get(name).is_empty()
     }
 
-    /// Returns all texts of a name.
+    /// Returns all values of a field.
     pub(crate) fn get_all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
         self.iter().filter(move |(known, _)| *known == name).map(|(_, text)| text)
     }
 
-    /// Returns the same with another text for a name. An empty text removes it.
+    /// Returns a copy in which a field has a new value. An empty value removes the field.
     pub(crate) fn with(&self, name: &str, text: &str) -> Self {
         let mut fields = self.clone();
         fields.0.retain(|(known, _)| known != name);
@@ -48,7 +48,7 @@ impl Fields {
         self.0.iter().map(|(name, text)| (name.as_str(), text.as_str()))
     }
 
-    /// Writes a query, without fields that have no text.
+    /// Encodes the fields as a query string, omitting empty values.
     pub(crate) fn to_query(&self) -> String {
         let mut query = form_urlencoded::Serializer::new(String::new());
         query.extend_pairs(self.iter().filter(|(_, text)| !text.is_empty()));

@@ -58,7 +58,7 @@ impl ViewerClock {
         self.format_with(unix_ms, format)
     }
 
-    /// Returns a local time as fields of forms take it.
+    /// Formats a time in the viewer's zone, for an input field.
     pub(crate) fn format_for_input(&self, unix_ms: i64) -> String {
         self.format_with(unix_ms, "%Y-%m-%d %H:%M")
     }
@@ -100,7 +100,7 @@ impl ViewerClock {
         rewrite_instants(text, |at| self.format_with(at.as_millis(), "%Y-%m-%d %H:%M:%S"))
     }
 
-    /// Marks a text as a time, with its date and offset.
+    /// Wraps `text` in a `<time>` element, with the full date and offset as its tooltip.
     fn time_element(&self, unix_ms: i64, text: &str) -> Html {
         let machine = self.format_with(unix_ms, "%Y-%m-%dT%H:%M:%S%:z");
         let person = self.format_with(unix_ms, "%a %-d %b %Y, %H:%M:%S %:z");
@@ -118,7 +118,7 @@ pub(crate) fn format_duration(ms: u64) -> String {
         0..SECOND_MS => format!("{ms} ms"),
         SECOND_MS..10_000 if ms % SECOND_MS >= 100 => format!("{}.{} s", ms / SECOND_MS, ms % SECOND_MS / 100),
         SECOND_MS..MINUTE_MS => format!("{} s", ms / SECOND_MS),
-        // Seconds do not matter in a long time.
+        // Seconds are shown only below ten minutes.
         MINUTE_MS..HOUR_MS if ms < 10 * MINUTE_MS => two(ms / MINUTE_MS, "min", ms % MINUTE_MS / SECOND_MS, "s"),
         MINUTE_MS..HOUR_MS => format!("{} min", ms / MINUTE_MS),
         HOUR_MS..DAY_MS => two(ms / HOUR_MS, "h", ms % HOUR_MS / MINUTE_MS, "min"),
@@ -134,7 +134,7 @@ pub(crate) fn format_number(number: u64) -> String {
     }
 }
 
-/// Returns a number of things. The plural of `thing` ends with `s`.
+/// Formats a count with its noun, such as `3 runs`. The plural just adds `s`.
 pub(crate) fn format_count(of: u64, thing: &str) -> String {
     let plural = if of == 1 { "" } else { "s" };
     format!("{} {thing}{plural}", format_number(of))
@@ -169,7 +169,7 @@ pub(crate) fn link(to: &str, text: &str) -> String {
     format!("<a href=\"{}\">{}</a>", escape(to), escape(text))
 }
 
-/// Returns a text as HTML in which web addresses are links.
+/// Escapes a string, and turns the URLs in it into links.
 pub(crate) fn link_addresses(text: &str) -> Html {
     let word_to_html = |word: &str| {
         if !word.starts_with("https://") && !word.starts_with("http://") {
@@ -185,7 +185,7 @@ pub(crate) fn state_badge(text: &str, kind: &str) -> String {
     format!("<span class=\"state {kind}\">{}</span>", escape(text))
 }
 
-/// Browsers end lines with CR LF.
+/// Replaces CR LF, which browsers send, and a lone CR with LF.
 pub(crate) fn normalize_line_ends(text: &str) -> String {
     text.replace("\r\n", "\n").replace('\r', "\n")
 }

@@ -10,9 +10,9 @@ pub(crate) enum InputKind {
     #[default]
     Line,
     Lines,
-    /// One of the choices, or none if there is a placeholder for that.
+    /// A drop-down list of the choices. A placeholder adds an empty option.
     Select,
-    /// The help says where the value is.
+    /// A disabled field, whose help says where to edit the value instead.
     Absent,
 }
 
@@ -32,7 +32,7 @@ pub(crate) struct Input {
 impl HtmlSafe for Input {}
 
 impl Input {
-    /// Shows a refusal, with the label in place of the field's name in documents.
+    /// Shows an error at this field. The field's path in the task document is dropped from the message, or replaced by the label.
     pub(crate) fn set_error(&mut self, failure: &Failure) {
         self.error = match failure.message.strip_prefix(&format!("{}: ", failure.field)) {
             Some(problem) if problem.starts_with("is ") || problem.starts_with("needs ") => {

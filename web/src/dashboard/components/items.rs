@@ -88,7 +88,7 @@ impl Condition {
     }
 }
 
-/// Returns when a task starts next. A calendar may close the time in between.
+/// Returns when a task starts next, skipping times that a calendar has closed.
 pub(crate) fn next_start(task: &v1::Task) -> Option<i64> {
     match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
         Some(Next::AtUnixMs(at)) if task.closed_by.is_none() => Some(*at),
@@ -131,7 +131,7 @@ pub(crate) struct TaskRow {
     pub(crate) schedule: String,
     pub(crate) next: Html,
     pub(crate) last: Html,
-    /// Each with the address of the tasks that have it.
+    /// Each label, with the URL that lists all tasks with that label.
     pub(crate) labels: Vec<(String, String)>,
     pub(crate) usual: String,
     pub(crate) state: &'static str,
@@ -184,7 +184,7 @@ pub(crate) struct RunRow {
     pub(crate) label: &'static str,
 }
 
-/// Returns the state of a run in the words of the filters.
+/// Returns the label of a run's state, worded like the tabs of the list of runs.
 pub(crate) fn run_state_label(state: RunState) -> String {
     match state {
         RunState::Pending => "WAITING".to_owned(),

@@ -7,14 +7,14 @@ use crate::problem::Problem;
 use futures::future::try_join_all;
 use sched_proto::v1::{self, TaskOrder};
 
-/// Tasks that are read of each list.
+/// Maximum number of tasks read from each of the two lists: paused tasks, and tasks with missed starts.
 const TASKS_MAX: u32 = 10;
 
 /// Missed starts of a task.
 pub(crate) struct MissedStarts {
     pub(crate) task: v1::Task,
     pub(crate) starts: v1::LedgerMissed,
-    /// It is still paused, and misses more.
+    /// Whether the task is still paused, and so keeps missing starts.
     pub(crate) is_paused: bool,
 }
 
@@ -55,7 +55,7 @@ async fn newest_missed_in_ledger(request: &PageRequest, task: v1::Task) -> Resul
     Ok(line.map(|starts| MissedStarts { task, starts, is_paused: false }))
 }
 
-/// Whether the last of the missed starts has finished by now, or has an unfinished run. A backfill would leave it out then.
+/// Whether the last missed start now has a run that has finished or is under way, so that a backfill would skip it.
 async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<bool, Problem> {
     let last = missed.starts.last_unix_ms;
     let call = v1::ListRunsRequest {
@@ -70,7 +70,7 @@ async fn is_backfilled(request: &PageRequest, missed: &MissedStarts) -> Result<b
     if !runs.iter().all(is_in_vain) {
         return Ok(true);
     }
-    // The outcome outlives the run.
+    // The run may have been deleted already. Its outcome is kept longer, so check that too.
     let call =
         v1::ListOutcomesRequest { task: task_ref_by_id(missed.task.id), before_unix_ms: Some(last.saturating_add(1)) };
     let newest = request.read_local(call).await?.spans.pop();

@@ -18,11 +18,11 @@ use std::collections::VecDeque;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Output in one page. Lines without an end are cut, so that browsers stay fast.
+/// Maximum bytes of output on one page. Longer lines are cut, so that browsers stay fast.
 const EXCERPT_BYTES: u64 = 32 * 1024;
-/// Lines in one page. Each costs a link.
+/// Maximum number of lines on one page, because each line adds a link element.
 const EXCERPT_LINES: usize = 500;
-/// Output before the line that a link names. It is less than [`EXCERPT_LINES`], so that the line is always on the page.
+/// Bytes shown before a linked line. They hold fewer than [`EXCERPT_LINES`] lines, so the linked line always fits on the page.
 const CONTEXT_BYTES: u64 = 400;
 /// How long a page waits for the worker that has the output. A search then shows what it has found.
 const TIMEOUT: Duration = Duration::from_secs(3);
@@ -37,7 +37,7 @@ pub(crate) enum Window {
     From(u64),
     Before(u64),
     Around(u64),
-    /// Lines from an offset on that contain a text, which has its ASCII letters in lower case.
+    /// The lines after an offset that contain a search string, which is stored in ASCII lower case.
     Search(u64, String),
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct OutputExcerpt {
     pub(crate) end_offset: u64,
     /// More output follows it.
     pub(crate) has_more: bool,
-    /// The rest is gone or out of reach.
+    /// Only the end of the output is available; the rest is deleted or unreachable.
     pub(crate) is_tail: bool,
     /// Size of `lines`.
     bytes: u64,
@@ -82,7 +82,7 @@ impl OutputExcerpt {
         Self { end_offset: window.first_offset(), window, ..Self::default() }
     }
 
-    /// Returns the end of the output that a run's record has.
+    /// Builds an excerpt from the tail of the output that is stored with the run.
     pub(crate) fn from_record(data: Bytes) -> Self {
         let mut excerpt = Self::default();
         excerpt.append_chunk(&LogsChunk { data, tail_only: true, ..LogsChunk::default() });
@@ -145,7 +145,7 @@ impl OutputExcerpt {
         }
     }
 
-    /// Returns a line, unless a search does not find its text there.
+    /// In a search, returns only a matching line, shortened around the match. Otherwise returns every line.
     fn keep_if_wanted(&mut self, mut line: Line) -> Option<Line> {
         let Window::Search(_, wanted) = &self.window else {
             return Some(line);
@@ -167,7 +167,7 @@ impl OutputExcerpt {
         Some(line)
     }
 
-    /// Drops the first line of a window that begins at an arbitrary byte, because it may be the rest of one.
+    /// Drops the first line of a window that begins at an arbitrary byte, because that line may be incomplete.
     fn trim(&mut self) {
         let is_arbitrary = !matches!(self.window, Window::From(_) | Window::Search(..));
         let is_rest = |line: &Line| {
@@ -217,7 +217,7 @@ pub(crate) async fn fetch_output_excerpt(
     excerpt.has_more |= !is_complete;
     excerpt.trim();
     let has_answered = is_complete || excerpt.end_offset > offset;
-    // A search continues with the line that it has not seen whole.
+    // If a search stopped within a line, it must read that part of the line again when it continues.
     if let Some(line) = excerpt.unfinished.take() {
         excerpt.end_offset = line.offset;
     }

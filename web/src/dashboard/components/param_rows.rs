@@ -19,7 +19,7 @@ fn declarations(document: &Document) -> Map<String, Value> {
     serde_json::from_str(document.text(name::PARAMS).unwrap_or_default()).unwrap_or_default()
 }
 
-/// Returns a part of a declaration as a field of one line sends it back.
+/// Formats a part of a declaration as a browser would submit it from a single-line field.
 fn format_part(part: &Value) -> String {
     match part {
         Value::Array(choices) => choices.iter().map(format_part).collect::<Vec<_>>().join(", "),
@@ -27,7 +27,7 @@ fn format_part(part: &Value) -> String {
     }
 }
 
-/// Adds the rows of a document to the texts of a form.
+/// Adds one row of fields to a form for each parameter that the document declares.
 pub(crate) fn read(document: &Document, mut form: Fields) -> Fields {
     for (row, (name, declared)) in (1..=TRIGGER_PARAMS_MAX).zip(declarations(document)) {
         form = form.with(&field_name(row, "name"), &name);
@@ -63,7 +63,7 @@ pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
             return Err(Rejection::invalid(format!("params.{name}"), "is declared twice"));
         }
     }
-    // The document refuses too many.
+    // Keep parameters beyond the limit, so that validation reports them and they are not silently lost.
     new.extend(old_rows);
     if new != old
         && let Some(params) = sched_document::field(name::PARAMS)
@@ -73,7 +73,7 @@ pub(crate) fn write(document: &mut Document, form: &Fields) -> Result<(), Reject
     Ok(())
 }
 
-/// Returns the field that shows a place of a document, such as `params.SHOP.default`.
+/// Returns the name of the form field for a path in the document, such as `params.SHOP.default`.
 pub(crate) fn field_at(form: &Fields, place: &str) -> Option<String> {
     let place = place.strip_prefix("params.")?;
     let (name, part) = place.split_once('.').unwrap_or((place, "name"));

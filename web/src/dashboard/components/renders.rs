@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::time::Instant;
 
-/// How long a page is sent again.
+/// How long a rendered page is served from the cache.
 const CACHED_PAGE_AGE_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of cached pages.
 const PAGES_MAX: usize = 256;
@@ -25,7 +25,7 @@ const OLD_PAGES_MAX: usize = 32;
 
 type RenderResult = Result<Arc<PageContent>, Problem>;
 
-/// Pages by the key of their view.
+/// Rendered pages, keyed by URL, time zone and the viewer's rights.
 #[derive(Default)]
 pub(crate) struct PageCache {
     kept: Mutex<HashMap<String, Arc<Entry>>>,
@@ -37,7 +37,7 @@ pub(crate) struct PageCache {
 
 struct Entry {
     began: Instant,
-    /// Number of changes that viewers knew of.
+    /// Value of the change counter when rendering began.
     change: u64,
     page: OnceCell<RenderResult>,
     /// The last good page before this one, and when it was begun.
@@ -78,7 +78,7 @@ impl PageCache {
         let entry = self.entry(key, change);
         let rendered = entry.page.get_or_init(|| async {
             let rendered = match render.await {
-                // That was fast, but viewers should not load pages more often because of it.
+                // Do not record the render time: rejections are fast, and a short time would make viewers reload more often.
                 Err(problem) if problem.has_kind(FailureKind::Overloaded) => {
                     return entry.fall_back_to_stale_page(problem);
                 }
@@ -118,13 +118,13 @@ impl PageCache {
         self.has_doubt.store(true, Ordering::Relaxed);
     }
 
-    /// Returns whether there was such a page since the last call.
+    /// Returns whether a page was rendered without a quorum since the last call.
     pub(crate) fn take_rendered_without_quorum_flag(&self) -> bool {
         self.has_doubt.swap(false, Ordering::Relaxed)
     }
 }
 
-/// A rendered page, before the parts that differ between viewers.
+/// The rendered content of a page, without the layout and form keys, which differ between viewers.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct PageContent {
     pub(crate) status: StatusCode,

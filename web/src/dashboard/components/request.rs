@@ -46,7 +46,7 @@ pub(crate) struct PageRequest {
     pub(crate) clock: ViewerClock,
     /// Relative path from the page to the folder of all pages: empty, or `../`.
     pub(crate) up: String,
-    /// A quorum has confirmed this node's tables. Otherwise the page shows what they have.
+    /// Whether a quorum has confirmed that this node's tables are current. If not, the page may be stale.
     pub(crate) is_confirmed: bool,
     /// The path under which the browser sees this node.
     root: String,
@@ -155,7 +155,7 @@ impl PageRequest {
         self.access.check_call(call, None).is_ok()
     }
 
-    /// The same for one task: a person who has signed on can have another role in each namespace.
+    /// Whether the caller may make a call for this task. A person who has signed on can have a different role in each namespace.
     pub(crate) fn is_allowed_for(&self, call: Call, task: &sched_proto::v1::Task) -> bool {
         let rights = &self.access.rights;
         call.permission()
@@ -163,11 +163,11 @@ impl PageRequest {
             .is_some_and(|(needed, spec)| rights.has_role(needed.role, &spec.namespace, spec.name.as_deref()))
     }
 
-    /// Returns the key of a page's content, apart from the state: viewers with the same rights see the same content.
+    /// Returns the key for the page cache. Viewers with the same URL, time zone and rights see the same content.
     pub(crate) fn cache_key(&self) -> String {
         let page = self.parts.uri.path_and_query().map_or("", |page| page.as_str());
         let (rights, zone) = (&self.access.rights, &self.clock.name);
-        // A token that works once may only log in.
+        // A one-time token may only log in, so it must not get the cached pages of other tokens with the same rights.
         let is_exchange_only = self.access.is_exchange_only;
         format!("{page}\n{zone}\n{rights:?}\n{is_exchange_only}")
     }
@@ -232,7 +232,7 @@ pub(crate) async fn confirm_quorum(node: &dyn Backend) -> bool {
     timeout(QUORUM_TIMEOUT, node.sync_with_quorum()).await.unwrap_or(false)
 }
 
-/// Returns the way from a page to the folder of all pages.
+/// Returns the relative path from a page to `/ui/`, such as `../`.
 pub(crate) fn relative_path_to_ui_root(path: &str) -> String {
     let below = path.strip_prefix(UI_PATH_PREFIX).unwrap_or_default();
     "../".repeat(below.matches('/').count())

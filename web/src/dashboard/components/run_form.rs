@@ -8,7 +8,7 @@ use askama::filters::HtmlSafe;
 use sched_core::call::Call;
 use sched_proto::v1;
 
-/// A field has the name by which errors refer to its parameter.
+/// Prefix of the field names. The node's errors use the same names, so each error can be shown at its field.
 pub(crate) const FIELD_PREFIX: &str = "params.";
 
 #[derive(Template)]

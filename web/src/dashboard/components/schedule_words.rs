@@ -3,7 +3,7 @@
 use sched_core::schedule::parse_duration;
 use sched_document::{Document, SCHEDULE_FIELDS, name};
 
-/// Offered by the form. The first is that of a new task.
+/// Schedules that the form suggests. The first is the default for a new task.
 pub(crate) const EXAMPLES: [&str; 8] = [
     "every day at 03:00",
     "every weekday at 08:30",
@@ -18,7 +18,7 @@ pub(crate) const EXAMPLES: [&str; 8] = [
 const WEEKDAYS: [&str; 7] = ["Sunday", "Monday", "Tuesday", "Wednesday", "Thursday", "Friday", "Saturday"];
 const UNITS: [(&str, u64); 4] = [("day", 86_400_000), ("hour", 3_600_000), ("minute", 60_000), ("second", 1000)];
 
-/// Returns the field and the value that words stand for. The document checks the value.
+/// Translates a schedule in words into a field of the task document and its value. The value is validated later, with the document.
 pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     let lower = text.to_ascii_lowercase();
     for (prefix, field) in [("once at ", name::SCHEDULE_AT), ("after each ", name::SCHEDULE_AFTER_EACH)] {
@@ -39,7 +39,7 @@ pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     match words[..] {
         ["request" | "manual" | "manually"] => Some((name::SCHEDULE_MANUAL, true.to_string())),
         ["hourly"] => interval("1", "hour"),
-        // A day needs its time.
+        // "every day" is not accepted here, because it needs a time of day.
         [unit @ ("hour" | "minute" | "second")] => interval("1", unit),
         _ if text.starts_with('@') || (text.split_whitespace().count() >= 5 && !lower.starts_with("every")) => {
             Some((name::SCHEDULE_CRON, text.to_owned()))
@@ -50,10 +50,10 @@ pub(crate) fn parse(text: &str) -> Option<(&'static str, String)> {
     }
 }
 
-/// Returns the hours, as cron lists them, and the minute of times that all have the same one.
+/// Parses times of day into cron's list of hours and one minute. Returns `None` unless all times have the same minute.
 fn parse_times(text: &str) -> Option<(String, u8)> {
     let text = text.replace(" am", "am").replace(" pm", "pm");
-    // In `6 and 7pm`, the first time could be either.
+    // Reject ambiguous lists: in `6 and 7pm`, the 6 could be am or pm.
     let is_clear =
         |time: &str| !text.contains(' ') || time.ends_with('m') || (time.contains(':') && !text.contains('m'));
     let times: Vec<_> =

@@ -29,7 +29,7 @@ pub(crate) struct Search {
 }
 
 impl Search {
-    /// Reads a search. Every text is valid.
+    /// Parses a search. Any string is valid.
     pub(crate) fn parse(text: &str) -> Self {
         let mut search = Self::default();
         let mut words = Vec::new();
@@ -49,7 +49,7 @@ impl Search {
     }
 }
 
-/// Returns the call behind the filters of a link.
+/// Builds the call that lists tasks from the filters in a query.
 pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
     let search = Search::parse(fields.get("q"));
     let (order, state) = match fields.get("show") {
@@ -63,7 +63,7 @@ pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
         "terminated" => (TaskOrder::Unspecified, Some(TaskState::Terminated)),
         _ => (TaskOrder::Name, None),
     };
-    // Prefixes of names have an index.
+    // Search by name prefix where possible, because the node has an index for that.
     let is_beginning = order == TaskOrder::Name && !fields.has("within");
     let (name, text) = match is_beginning {
         true => (search.text, String::new()),
@@ -109,7 +109,7 @@ pub(crate) fn parse_instant(field: &str, text: &str, clock: &ViewerClock) -> Res
     }
 }
 
-/// Returns the call behind the filters of a link.
+/// Builds the call that lists runs from the filters in a query.
 pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result<v1::ListRunsRequest, Problem> {
     let search = Search::parse(fields.get("q"));
 
@@ -126,7 +126,7 @@ pub(crate) fn build_runs_request(fields: &Fields, clock: &ViewerClock) -> Result
     let namespace = search.namespace.as_deref().unwrap_or_default();
     let task = (!task.is_empty()).then(|| to_wire::task_ref(&TaskRef::parse(task, namespace)));
     Ok(v1::ListRunsRequest {
-        // Runs in progress matter however old they are.
+        // Only failed and cancelled runs have a default for `since`; runs in progress matter however old they are.
         since_unix_ms: parse_instant("since", effective_since(fields), clock)?,
         until_unix_ms: parse_instant("until", fields.get("until"), clock)?,
         task,
@@ -172,7 +172,7 @@ fn mask_variable_words(text: &str) -> String {
     text.split_whitespace().map(general).collect::<Vec<_>>().join(" ")
 }
 
-/// Returns the name of a group in links and forms.
+/// Returns the id of a run's group in links and forms: a hash of its state and normalized reason.
 pub(crate) fn group_hash(run: &v1::Run) -> String {
     let text = format!("{} {}", run.state, normalized_reason(run));
     format!("{:016x}", hash::stable_hash(text.as_bytes()))

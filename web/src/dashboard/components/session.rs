@@ -23,7 +23,7 @@ use sched_trust::Token;
 
 /// The cookie with the token. The prefix ties it to this host and to TLS.
 const SESSION_COOKIE: &str = "__Host-sched";
-/// The same behind a proxy that removes a path. Browsers accept the other prefix only for a whole host.
+/// The session cookie behind a proxy with a path prefix. Browsers accept `__Host-` cookies only with the path `/`.
 const SUBPATH_SESSION_COOKIE: &str = "__Secure-sched";
 
 /// Returns the value of a cookie.
@@ -33,8 +33,8 @@ pub(crate) fn cookie<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> 
     pairs.find_map(|pair| pair.trim().strip_prefix(name)?.strip_prefix('='))
 }
 
-/// Returns the path under which the browser sees this node, with a slash at its end. It is the path of `--web-url` if the request has come
-/// to its host: then a reverse proxy has removed the path.
+/// Returns the path prefix under which the browser sees this node, with a final slash. For a request to the host of `--web-url`, that is
+/// the path of this URL, which a reverse proxy has stripped. Otherwise it is `/`.
 pub(crate) fn base_path(node: &dyn Backend, request: &Parts) -> String {
     let host = request_host(request);
     let seen = Uri::try_from(node.public_url()).ok();
@@ -64,7 +64,7 @@ pub(crate) fn session_cookie_name(root: &str) -> &'static str {
     if root == "/" { SESSION_COOKIE } else { SUBPATH_SESSION_COOKIE }
 }
 
-/// Turns the session of a request into its authorization. Returns whether it has one, and no other authorization.
+/// Copies the session cookie into the `Authorization` header, unless that header is already set. Returns whether it did.
 pub(crate) fn set_authorization_from_cookie(request: &mut Parts, root: &str) -> bool {
     let token = cookie(&request.headers, session_cookie_name(root)).map(str::to_owned);
     !request.headers.contains_key(header::AUTHORIZATION) && token.is_some_and(|token| set_bearer_token(request, &token))
@@ -80,7 +80,7 @@ pub(crate) fn set_bearer_token(request: &mut Parts, token: &str) -> bool {
     true
 }
 
-/// The form key of one page.
+/// The random key in the forms of one page, and its HMAC under the caller's token.
 #[derive(Clone, Debug)]
 pub(crate) struct CsrfToken {
     pub(crate) key: String,
@@ -138,7 +138,7 @@ pub(crate) fn safe_redirect_target(to: &str) -> &str {
     if is_page { to } else { "ui/now" }
 }
 
-/// Returns the way to the login page, for a request without a valid login.
+/// Returns the relative URL of the login page, which leads back to `page` afterwards.
 pub(crate) fn login_link(page: &Uri, up: &str) -> String {
     let path = page.path_and_query().map_or("", |path| path.as_str());
     let to = Fields::default().with("to", path.trim_start_matches('/'));

@@ -15,7 +15,7 @@ pub(crate) fn cursor_link(query: &Fields, path: &str, cursor: &str, text: &str) 
 pub(crate) struct Sorting {
     path: &'static str,
     query: Fields,
-    /// Empty for the order of the node.
+    /// The column to sort by; empty to keep the order of the node's reply.
     pub(crate) column: String,
     is_descending: bool,
 }
@@ -71,7 +71,7 @@ impl Sorting {
         if end < items.len() {
             links += &link(&at(end), "Next page");
         } else {
-            // The node may have looked at many and found few.
+            // A short page with a cursor means that the node stopped scanning before it had found enough matches.
             let name = if items.len() < rows { "Continue the search" } else { "Next page" };
             links += &cursor_link(&self.query.with("skip", ""), self.path, cursor, name).0;
         }

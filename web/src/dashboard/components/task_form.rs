@@ -15,7 +15,7 @@ const SHELL: [&str; 2] = ["/bin/sh", "-c"];
 const POLICY_REQUIRE: &str = "policy.require";
 const POLICY_NOTIFY: &str = "policy.notify";
 
-/// Each field of the form, with the part of a document that it shows. The first that fits an error gets it.
+/// Each form field, with the path in the task document that it edits. An error is shown at the first field whose path matches.
 const PLACES: [(&str, &str); 10] = [
     ("name", name::NAME),
     ("namespace", name::NAMESPACE),
@@ -29,7 +29,7 @@ const PLACES: [(&str, &str); 10] = [
     ("channel", POLICY_NOTIFY),
 ];
 
-/// Returns the field of the form that shows a place of a document.
+/// Returns the name of the form field for a path in the document.
 pub(crate) fn field_at(place: &str) -> Option<&'static str> {
     let contains =
         |part: &str| place.strip_prefix(part).is_some_and(|rest| rest.is_empty() || rest.starts_with(['.', '[']));
@@ -41,7 +41,8 @@ pub(crate) fn has_plain_command(document: &Document) -> bool {
     ACTION_FIELDS.iter().all(|kind| *kind == name::ACTION_COMMAND || !document.has(kind))
 }
 
-/// Returns the texts of the form. A schedule that cannot have a zone is shown with `zone`, for the one that may replace it.
+/// Returns the form's values for a document. If its schedule takes no time zone, that field is preset to `zone`, in case the user changes
+/// the schedule.
 pub(crate) fn read(document: &Document, zone: &str) -> Fields {
     PLACES.into_iter().fold(param_rows::read(document, Fields::default()), |form, (input, place)| {
         let text = match input {
@@ -94,7 +95,7 @@ pub(crate) fn set(document: &mut Document, place: &str, items: Vec<String>) {
     }
 }
 
-/// Whether a rule is only the name of a channel. Others have an event or an address.
+/// Whether a notification rule is just the name of a channel, without an event or a URL.
 fn is_channel(rule: &str) -> bool {
     !rule.contains(['=', ':'])
 }
@@ -119,7 +120,7 @@ fn write_schedule(document: &mut Document, words: &str) -> Result<(), Rejection>
     Ok(())
 }
 
-/// Returns the script of a command that only starts a shell for it.
+/// Returns `SCRIPT` if the command is `/bin/sh -c SCRIPT`.
 pub(crate) fn shell_script(words: &[String]) -> Option<&str> {
     let (script, shell) = words.split_last()?;
     (shell == SHELL).then_some(script)
@@ -139,7 +140,8 @@ fn format_command(words: &[String]) -> String {
     shell_script(words).map_or_else(quoted, str::to_owned)
 }
 
-/// Returns the words that run a line. A path with plain arguments gets no shell, because a namespace may allow only some programs.
+/// Turns a command line into arguments. An absolute path with plain arguments runs without a shell, because a namespace may allow only some
+/// programs.
 fn parse_command(line: &str) -> Vec<String> {
     if line.is_empty() || (line.starts_with('/') && line.split(' ').all(|word| quote(word) == word)) {
         return line.split_whitespace().map(str::to_owned).collect();

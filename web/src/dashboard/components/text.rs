@@ -51,7 +51,7 @@ pub(crate) struct AnsiRenderer {
     /// Foreground colour, 0 to 7.
     colour: Option<u8>,
     is_bold: bool,
-    /// The last piece ended within a line.
+    /// The previous chunk ended in the middle of a line.
     pub(crate) is_within: bool,
 }
 
@@ -60,7 +60,7 @@ impl AnsiRenderer {
         Self { attempt, wanted: wanted.to_ascii_lowercase(), ..Self::default() }
     }
 
-    /// Appends a line. Its time is an attribute, so that a copy of the text is without it.
+    /// Appends a line. Its time goes into an attribute, so that it is not copied with the text.
     pub(crate) fn render(&mut self, line: &Line, clock: &ViewerClock, html: &mut String) {
         if !self.is_within {
             let (at, attempt) = (line.offset, self.attempt);
@@ -110,7 +110,7 @@ impl AnsiRenderer {
         if text.is_empty() {
             return;
         }
-        // Programs that draw a progress bar return to the beginning of the line.
+        // Progress bars redraw their line with CR. Show each version on a line of its own.
         let text = normalize_line_ends(&String::from_utf8_lossy(text));
         let shown = |c: char| {
             if c == '\n' || c == '\t' || is_safe_to_display(c) { c } else { '\u{fffd}' }
@@ -138,7 +138,7 @@ impl AnsiRenderer {
                 22 => self.is_bold = false,
                 code @ (30..=37 | 90..=97) => self.colour = Some(code % 10),
                 39 => self.colour = None,
-                // A colour by number: the rest of the sequence says which.
+                // Extended colours are not supported. Stop here, because the following numbers are their arguments.
                 38 | 48 => return,
                 _ => {}
             }

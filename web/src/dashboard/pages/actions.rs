@@ -32,7 +32,7 @@ const CONCURRENT_CHANGES_MAX: usize = 64;
 const ITEMS_MAX: usize = PAGE_ITEMS_MAX as usize;
 /// Above this number of items, the user confirms by typing the number.
 const TYPED_CONFIRMATION_THRESHOLD: usize = 10;
-/// Items that are listed with the reason why they were left out.
+/// Maximum number of skipped items that the result page lists.
 const SKIPPED_ITEMS_LISTED_MAX: usize = 50;
 
 /// An action of the dashboard.
@@ -157,7 +157,7 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
     let heading = format!("{} {}", format_count(outcome.done, action.spec.target.as_ref()), action.spec.done);
     if outcome.skipped.is_empty() && action.cursor.is_empty() {
         let anchor = match action.items.as_slice() {
-            // The row that the button was in.
+            // Scroll back to the row whose button was pressed.
             [item] if matches!(action.spec.target, Task | Run) => {
                 format!("{back}#{item}")
             }
@@ -180,7 +180,7 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
     Ok(request.respond_with(&PageContent::new(&page.heading, &page)?, &action.key, &back))
 }
 
-/// Returns the page that a form is on. Only pages of the dashboard are taken.
+/// Returns the page to go back to after a form. Anything but a known page becomes `now`, to prevent redirects to other sites.
 fn return_path(form: &Fields) -> String {
     let back = form.get("back");
     let page = back.split(['/', '?', '#']).next().unwrap_or_default();
@@ -221,7 +221,7 @@ impl Action {
     /// Returns the confirmation question, unless the user has confirmed this number of items.
     fn confirmation_question(&self) -> Option<(&'static str, &'static str)> {
         let sure = self.fields.get("sure");
-        // The number of the first step also holds for the following ones.
+        // An action on many items continues in steps, by a cursor. The confirmation of the first step covers the later steps.
         let is_sure = sure == self.items.len().to_string() || (!sure.is_empty() && self.fields.has("cursor"));
         self.spec.confirmation.filter(|_| !is_sure)
     }
@@ -255,7 +255,7 @@ impl Action {
     /// Makes a call for each item.
     async fn execute(&self, request: &PageRequest) -> Outcome {
         let one = |item: String| async move {
-            // The key makes sure that it happens once.
+            // Retrying is safe, because each try has the same request key.
             let outcome = retry_until(self.until, || self.execute_item(request, &item)).await;
             (item, outcome)
         };
@@ -414,7 +414,7 @@ async fn find_matching_tasks(request: &PageRequest, form: &Fields) -> Result<(Ve
     Ok((old.map(|task| task.id.to_string()).collect(), reply.cursor))
 }
 
-/// Finds the runs of a page's filter, or of one reason among them.
+/// Finds the runs that match a page's filter. If the form names a `reason`, keeps only the runs of that group.
 async fn find_matching_runs(request: &PageRequest, form: &Fields) -> Result<(Vec<String>, String), Problem> {
     let filter = Fields::parse(form.get("filter").as_bytes());
     let rendered = parse_instant("until", filter.get("until"), &request.clock)?.unwrap_or(i64::MAX);
@@ -501,7 +501,7 @@ pub(crate) async fn set_time_zone(body: Body) -> Result<Response, Problem> {
     let back = return_path(&form);
     let (page, query) = back.split_once('?').unwrap_or((&back, ""));
     let fields = Fields::parse(query.as_bytes()).with("tz", "");
-    // Written as a field, so that every name is valid in a cookie.
+    // URL-encode the zone's name, so that it is valid in a cookie.
     let name: String = form_urlencoded::byte_serialize(form.get("tz").as_bytes()).collect();
     let cookie = format!("{ZONE_COOKIE}={name}; Path=/; Max-Age=31536000; SameSite=Lax");
     Ok(with_cookie(redirect(&fields.to_url(page)), cookie))

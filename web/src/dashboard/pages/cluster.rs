@@ -10,7 +10,7 @@ use askama::Template;
 use sched_core::call::Call;
 use sched_proto::v1::{self, FailureKind, NodeRole, Severity};
 
-/// Rows of each table. The command line has the rest.
+/// Maximum number of rows in each table. The command line can list all.
 const ROWS_MAX: u32 = 100;
 /// Number of objects to show for a line of the audit log. Batches can have many.
 const AUDIT_OBJECTS_SHOWN_MAX: usize = 5;
@@ -67,7 +67,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         omit_if_denied(spool_table(request).await)?,
         omit_if_denied(calendars_table(request).await)?,
         omit_if_denied(settings_table(request).await)?,
-        // The newest lines matter, and reading them needs a leader.
+        // The audit log is read only for callers who may see it.
         if request.is_allowed(Call::Audit) { omit_if_denied(audit_table(request).await)? } else { None },
     ];
     let is_shut_down = status.state() == v1::SchedulerState::Shutdown;

@@ -27,11 +27,11 @@ use sched_document::{Context, Document, Task, name};
 use sched_proto::v1::{self, FailureKind};
 use std::collections::BTreeSet;
 
-/// Starts that are shown before a task is saved.
+/// Number of upcoming starts in the preview.
 const PREVIEW_STARTS_MAX: u32 = 5;
-/// Starts in one minute from which the preview mentions them.
+/// The preview warns if the minute of the first start already has this many starts.
 const CROWDED_STARTS_MIN: u64 = 10;
-/// Workers whose labels are suggested, and suggestions in all.
+/// Maximum number of suggested labels, and of workers that are read to find them.
 const SUGGESTED_LABELS_MAX: u32 = 200;
 
 #[derive(Template)]
@@ -53,7 +53,7 @@ struct Page<'a> {
 
 struct Preview {
     meaning: String,
-    /// Each as a time and as a distance, in HTML.
+    /// Each start as an absolute and a relative time.
     starts: Vec<(Html, Html)>,
     notes: Vec<String>,
 }
@@ -66,13 +66,13 @@ struct Draft {
     /// Generation of the stored task when editing began.
     generation: u64,
     yaml: String,
-    /// The texts of the form, which change `yaml`. Absent in the YAML tab.
+    /// The values of the form, which override those in `yaml`. Absent in the YAML tab.
     form: Option<Fields>,
 }
 
 impl Draft {
     fn read_yaml(&self) -> Result<Document, Problem> {
-        // YAML cannot hold contents that are not text.
+        // If the YAML is unchanged, use the stored document: binary contents would not survive the conversion to YAML.
         if let Some(stored) = self.stored.as_ref().map(to_document).transpose()?
             && to_yaml(&stored)? == self.yaml
         {
@@ -167,7 +167,8 @@ pub(crate) async fn submit(
         Ok(Some(redirection)) => redirection,
         outcome => {
             let problem = outcome.err();
-            // A change whose outcome is unknown is repeated under its key. After a refusal, the corrected task is another request.
+            // Keep the form's key if the outcome is unknown, so that saving again is safe. After a rejection, the corrected task needs a
+            // new key.
             let is_refused = problem.as_ref().is_some_and(|problem| problem.status.is_client_error());
             let key = if is_refused { CsrfToken::new(&request.parts.headers) } else { key };
             request.respond_with(&render(request, &draft, problem).await?, &key, form.get("back"))
@@ -175,7 +176,7 @@ pub(crate) async fn submit(
     })
 }
 
-/// Refuses a form without a command, or without the name by which the list of tasks finds a new one.
+/// Rejects a form without a command. A new task also needs a name, because the list of tasks finds tasks by name.
 fn check_required_fields(draft: &Draft, document: &Document) -> Result<(), Rejection> {
     if draft.form.is_none() {
         return Ok(());
@@ -258,7 +259,7 @@ async fn build_groups(
         value: form.get(name).to_owned(),
         ..Input::default()
     };
-    // The form works without suggestions.
+    // Ignore errors: workers are read only to suggest labels.
     let workers = request.fetch_workers(SUGGESTED_LABELS_MAX, "").await.unwrap_or_default().workers;
     let labels: BTreeSet<String> =
         workers.iter().flat_map(|worker| &worker.labels).map(|(key, value)| format!("{key}={value}")).collect();
@@ -297,7 +298,7 @@ async fn build_groups(
     vec![("What it does", what), ("When it runs", when), ("How it runs", how)]
 }
 
-/// Stores the task, unless another one has its name or it has changed since the form was shown.
+/// Stores the task, and redirects to its page. Fails if the name is taken, or if the task has changed since the form was shown.
 async fn save_task(request: &PageRequest, key: &CsrfToken, draft: &Draft, task: Task) -> Result<Response, Problem> {
     let redirect_to_task = |id: u64, message: &str, warnings: &[String]| {
         request.redirect(
@@ -337,7 +338,7 @@ async fn save_task(request: &PageRequest, key: &CsrfToken, draft: &Draft, task: 
 }
 
 async fn build_preview(request: &PageRequest, mut document: Document) -> Result<Preview, Problem> {
-    // The starts are known before the command is.
+    // Use a placeholder command, so that the preview works before the user has typed a command.
     if lacks_action(&document) {
         task_form::set(&mut document, name::ACTION_COMMAND, vec!["true".to_owned()]);
     }
@@ -354,7 +355,7 @@ async fn build_preview(request: &PageRequest, mut document: Document) -> Result<
     )
     .await?;
     let times: Vec<i64> = explained.times.iter().map(|at| at.0.as_millis()).collect();
-    // One in spring and one in autumn.
+    // Show at most two daylight saving changes: one in spring and one in autumn.
     let changes = explained.clock_changes.into_iter().take(2).map(|change| change.text);
     Ok(Preview {
         meaning,
@@ -363,7 +364,8 @@ async fn build_preview(request: &PageRequest, mut document: Document) -> Result<
     })
 }
 
-/// Says if many tasks start together with the first of these times, within a day, and if the caller may know.
+/// Returns a note if many tasks start in the same minute as the first of `times`. Looks one day ahead, and only if the caller may read
+/// totals.
 async fn describe_crowded_minute(request: &PageRequest, times: &[i64]) -> Option<String> {
     let at = times.first().filter(|at| **at < request.clock.now + DAY_MS && request.is_allowed(Call::Minutes))?;
     let from = at - at.rem_euclid(MINUTE_MS);

@@ -24,7 +24,7 @@ const NOTIFY_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Pages that take long are loaded less often: rendering takes at most a tenth of the time.
 const RENDER_TIME_FACTOR: u32 = 10;
 const NOTIFY_INTERVAL_MAX: Duration = Duration::from_secs(30);
-/// Times on the pages grow old even if nothing changes.
+/// Pages are refreshed this often even without changes, because they show relative times such as "2 min ago".
 const IDLE_REFRESH_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a node without changes checks for a quorum. A follower that is alone keeps its role, so it has no other way to notice.
 const QUORUM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
@@ -42,7 +42,7 @@ pub(crate) async fn count_changes(node: Arc<dyn Backend>, renders: Arc<PageCache
             () = wait_for_quorum_change(&*node, &renders, &mut has_quorum) => {}
             () = sleep(IDLE_REFRESH_INTERVAL) => {}
         }
-        // Everything up to here is in the pages that are rendered from now on.
+        // Discard queued changes: the one notification below covers them all.
         while let Some(change) = unconstrained(of_node.next()).now_or_never() {
             let Some(()) = change else { return };
         }

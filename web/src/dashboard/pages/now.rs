@@ -29,7 +29,7 @@ const SECTIONS: [(ProblemKind, &str, &str); 6] = [
     (ProblemKind::Slow, "Running too long", "runs?state=running"),
     (ProblemKind::Queue, "Failures in queues", "queues"),
 ];
-/// A minute with more starts than this, and many times the average, is worth spreading.
+/// The page advises spreading the starts if one minute has at least this many, and is also far above the average.
 const PEAK_STARTS_MIN: u64 = 20;
 const PEAK_TO_AVERAGE_RATIO: u64 = 10;
 
@@ -72,7 +72,7 @@ impl Section {
 }
 
 struct Row {
-    /// Its run, or else an id of its own.
+    /// HTML id of the row: the id of its run, if it has a run.
     id: String,
     name: String,
     namespace: String,
@@ -229,7 +229,7 @@ fn format_p99_lateness(lateness: &[v1::LatenessBucket]) -> Option<String> {
     Some(most.map_or_else(|| "late starts".to_owned(), |ms| format!("starts within {}", format_duration(ms))))
 }
 
-/// Draws the last and the next day, each with a note. Callers with some namespaces get no charts, because they count all tasks.
+/// Draws the last and the next 24 hours. The charts count all tasks, so callers who are limited to some namespaces do not get them.
 async fn draw_day_charts(request: &PageRequest) -> Result<Option<DayCharts>, Problem> {
     if !request.is_allowed(Call::Minutes) {
         return Ok(None);

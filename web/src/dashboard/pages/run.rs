@@ -15,9 +15,9 @@ use sched_proto::show::{format_memory, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, RunState};
 
-/// Attempts with a link. A run can have hundreds.
+/// Maximum number of attempts that get a link to their output. A run can have hundreds.
 const ATTEMPTS_MAX: u32 = 10;
-/// Failed runs that a failure is compared with.
+/// Maximum number of the task's failed runs whose reasons are compared with that of this run.
 const COMPARED_FAILURES_MAX: u32 = 100;
 
 #[derive(Template)]
@@ -35,7 +35,7 @@ struct Page {
     attempt: u32,
     /// Text to find in the output.
     find: String,
-    /// Address of the whole output.
+    /// URL of the whole output.
     file: String,
     output_note: String,
     output_links: Html,
@@ -71,13 +71,13 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
     let query = &request.query;
     let attempt = query.get("attempt").parse().ok().filter(|attempt| *attempt > 0).unwrap_or(run.attempts_count);
     let is_newest = attempt == run.attempts_count;
-    // Output comes through the leader.
+    // Output is fetched through the leader, so it needs a quorum.
     let read = match run.attempts_count > 0 && request.is_confirmed {
         true => fetch_output_excerpt(request, id, attempt, Window::from_query(query)).await,
         false => None,
     };
     let has_worker = read.is_some();
-    // The record keeps the end of the newest attempt.
+    // Fall back to the tail of the output that is stored with the run. It belongs to the newest attempt.
     let output = read.or_else(|| is_newest.then(|| OutputExcerpt::from_record(reply.output_tail))).unwrap_or_default();
     let success = success.into_iter().find(|success| success.id != run.id && run.parent.is_none());
     let differences =
@@ -92,13 +92,13 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         summary: summary(request, &run),
         lines: match state {
             RunState::Failed => vec![describe_other_failures(request, &run, &failed)],
-            // The reason is enough.
+            // An ended run needs no explanation beyond its reason.
             _ if is_over => Vec::new(),
             _ => lines,
         },
         may_run_again: !run.params.is_empty() && request.is_allowed(Call::Trigger),
         buttons: buttons(request, &run),
-        // The numbers next to a parent or a child are those of children.
+        // Parent and child runs get no previous and next links, because the adjacent run numbers belong to children.
         neighbours: Html(match run.parent {
             Some(parent) => format!("parent: {}", run_link(request, parent)),
             None if run.children.is_some() => String::new(),
@@ -162,7 +162,7 @@ async fn fetch_child_rows(request: &PageRequest, run: &v1::Run) -> Result<Vec<De
     }
 }
 
-/// Asks the leader, which knows the run's progress; if it does not answer, this node's tables have the rest.
+/// Reads a run from this node. If it is running, prefers the leader's reply, because only the leader knows the progress.
 async fn fetch_run(request: &PageRequest, run: v1::RunId) -> Result<v1::GetRunReply, Problem> {
     let call = v1::GetRunRequest { run: Some(run) };
     let reply = request.read_local(call).await?;

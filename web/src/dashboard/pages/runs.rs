@@ -22,9 +22,9 @@ const ROWS_MAX: usize = 10;
 /// Groups that are shown; the largest come first.
 const GROUPS_MAX: usize = 50;
 
-/// Groups that are open at first.
+/// The groups start expanded if there are at most this many.
 const OPEN_GROUPS_MAX: usize = 3;
-/// Tasks that the line of a group names.
+/// Maximum number of task names in the heading of a group.
 const NAMED_TASKS_MAX: usize = 3;
 
 /// The query parameter that the tabs set.
@@ -80,7 +80,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let since = call.since_unix_ms.map(|ms| ms.to_string()).unwrap_or_default();
     let mut filter = fields.with("reason", "").with("since", &since);
     if !fields.has("until") {
-        // Newer runs are not included.
+        // An action on all matching runs must not include runs that are newer than this page.
         filter = filter.with("until", &clock.now.to_string());
     }
     let v1::ListRunsReply { mut runs, cursor } = request.read_local(call).await?;
@@ -134,18 +134,18 @@ fn group_by_reason(request: &PageRequest, runs: &[v1::Run]) -> (Vec<RunsWithSame
         format_count(groups.len() as u64, "reason")
     );
     let mut groups: Vec<_> = groups.into_iter().collect();
-    // The hash decides between equals, so that nothing moves.
+    // Largest first. The hash breaks ties, so that the order is stable across reloads.
     groups.sort_by(|(a, few), (b, many)| many.len().cmp(&few.len()).then_with(|| a.cmp(b)));
     let largest = groups.iter().take(GROUPS_MAX).map(|(hash, runs)| build_group(request, hash, runs));
     (largest.collect(), count)
 }
 
-/// Returns a filter as people read it.
+/// Formats a time filter for its input field: milliseconds since 1970 become local time, and anything else stays.
 fn format_time_filter(text: &str, clock: &ViewerClock) -> String {
     text.parse().map_or_else(|_| text.to_owned(), |ms| clock.format_for_input(ms))
 }
 
-/// Names the first tasks. Jobs without a name count once for each function.
+/// Lists the names of the first few tasks. Nameless jobs are listed by their function, once for each function.
 fn name_tasks(runs: &[&v1::Run]) -> String {
     let title = |run: &v1::Run| run.job_title.clone().filter(|_| run.task_name.is_none());
     let tasks: BTreeSet<_> = runs.iter().map(|run| title(run).unwrap_or_else(|| task_name_of_run(run))).collect();

@@ -1,6 +1,6 @@
 //! Logging in and out: with a one-time token, or at `/sign-on/PROVIDER`, which sends a browser to an identity provider and receives it back.
 //!
-//! Each provider has its own address, so that one provider cannot pass off another's code as its own (RFC 9700, 4.4).
+//! Each provider has its own URL, so that one provider cannot pass off another's code as its own (RFC 9700, 4.4).
 
 use crate::backend::{InProcessTransport, SignOnGoal};
 use crate::dashboard::components::{
@@ -27,10 +27,10 @@ use sched_proto::v1::{FailureKind, LoginRequest, LogoutRequest};
 use sched_trust::{Secret, Token};
 use tokio::time::Instant;
 
-/// A longer link to the first page would not fit a cookie.
+/// Maximum length of the URL to open after the sign-on. It has to fit into a cookie.
 const TARGET_BYTES_MAX: usize = 1024;
 
-/// Returns the address to which a provider sends browsers back. `host` stands in for an empty `web_url`.
+/// Returns the URL to which a provider sends browsers back. Uses `host` if `web_url` is empty.
 pub fn sign_on_url(web_url: &str, host: &str, provider: &str) -> String {
     match web_url {
         "" => format!("https://{host}/sign-on/{provider}"),
@@ -60,7 +60,8 @@ pub(crate) async fn handle(
 async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
     let host = request_host(parts).ok_or_else(|| Problem::malformed("host", "the request names no host"))?;
     let back = sign_on_url(ui.node.public_url(), host.as_str(), provider);
-    // The cookie must belong to the host to which the browser comes back. `moved` ends the circle behind a proxy that changes the host.
+    // The cookie must be set on the host to which the browser comes back, so redirect there first. `moved` prevents a redirect loop behind
+    // a proxy that rewrites the host.
     let is_elsewhere = Uri::try_from(&back).is_ok_and(|back| back.host() != Some(host.host()));
     if is_elsewhere && !query.has("moved") && ui.node.sign_on().providers().iter().any(|name| name == provider) {
         return Ok(redirect(&query.with("moved", "1").to_url(&back)));
@@ -81,7 +82,7 @@ async fn begin(ui: &DashboardState, parts: &Parts, provider: &str, query: &Field
 async fn finish(ui: &DashboardState, parts: &mut Parts, provider: &str, query: &Fields) -> Result<Response, Problem> {
     let root = base_path(&*ui.node, parts);
     let ticket = session::cookie(&parts.headers, &ticket_cookie_name(&root)).unwrap_or_default().to_owned();
-    // The page was loaded a second time.
+    // A session without a ticket means that the page was reloaded after a successful sign-on.
     if ticket.is_empty() && set_authorization_from_cookie(parts, &root) {
         return Ok(redirect("../ui/now"));
     }
@@ -115,7 +116,7 @@ struct LoginPage<'a> {
     /// Page to show afterwards.
     to: &'a str,
     providers: Vec<String>,
-    /// The command that logs `schedcli` in, instead of the ways to log in.
+    /// The command that logs `schedcli` in. If set, the page shows it instead of the login form.
     command: &'a str,
 }
 
@@ -176,7 +177,7 @@ async fn exchange_login_token_for_session(
     Ok(Token::new(one_time.cluster, id, secret))
 }
 
-/// Ends a session on all nodes. This browser forgets it in any case.
+/// Ends a session on all nodes. The browser's cookie is deleted even if that fails.
 pub(crate) async fn log_out(
     State(ui): State<DashboardState>,
     mut parts: Parts,
@@ -212,7 +213,7 @@ async fn call_with_retries<R: UnaryRpc + Clone>(
 async fn revoke_session(ui: &DashboardState, parts: &Parts) -> Result<(), Problem> {
     let request = LogoutRequest { request: to_request_key(format!("logout-{:032x}", rand::random::<u128>())) };
     match call_with_retries(ui, parts, request).await {
-        // It was revoked already, perhaps by a try whose answer was lost.
+        // `Unauthenticated` counts as success: the token is already revoked, perhaps by a try whose reply was lost.
         Err(problem) if !problem.has_kind(FailureKind::Unauthenticated) => Err(problem),
         _ => Ok(()),
     }

@@ -21,11 +21,11 @@ use sched_proto::show::{State, decode_task_spec, format_action, format_run_id};
 use sched_proto::v1::explain_request::Subject;
 use sched_proto::v1::{self, LedgerFact, RunState};
 
-/// Runs that are drawn.
+/// Maximum number of runs in the chart of durations.
 const RUNS_MAX: u32 = 50;
-/// Runs and lines of the ledger that are listed.
+/// Maximum number of runs and ledger lines in the table of recent runs.
 const HISTORY_LINES_MAX: usize = 20;
-/// Runs under way that the top of the page names.
+/// Maximum number of unfinished runs shown at the top of the page.
 const RUNS_UNDER_WAY_MAX: usize = 2;
 /// Fields of the definition that are shown beside the action.
 const SHOWN_FIELDS: [(&str, &str); 6] = [
@@ -73,13 +73,13 @@ struct Page {
     history: Vec<HistoryLine>,
     created: Html,
     definition: String,
-    /// Each with its time as HTML.
+    /// The task's definitions, each with the time at which it was stored.
     revisions: Vec<(Html, v1::Revision)>,
 }
 
 /// A run or a line of the ledger.
 struct HistoryLine {
-    /// When it was due; the last one of several.
+    /// Due time. For a ledger line that covers several starts, the time of the last start.
     due: i64,
     /// The run as HTML, or what happened instead.
     run: Html,
@@ -121,7 +121,7 @@ pub(crate) async fn show(request: &PageRequest, task: &str) -> Result<PageConten
         action: describe_action(&task),
         policies: policies.map(|(label, field)| (label, document.list(field).join(", "))).collect(),
         zone: clock.name.clone(),
-        // The first line has the name, the schedule and the state.
+        // Skip the first line: the page already shows the name, the schedule and the state.
         lines: lines.into_iter().skip(1).collect(),
         durations: draw_durations(&marks, clock),
         next: ahead.iter().take(UPCOMING_LISTED_MAX).map(|at| clock.start_html(*at)).collect(),
@@ -186,7 +186,7 @@ fn describe_daylight_saving_effects(request: &PageRequest, task: &v1::Task) -> V
     catch_panic(changes).flatten().unwrap_or_default()
 }
 
-/// Returns the marks to draw, oldest first.
+/// Returns the occurrences for the chart of durations, oldest first.
 fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::LedgerLine]) -> Vec<Occurrence> {
     let clock = &request.clock;
     let mut marks = Vec::with_capacity(runs.len());
@@ -204,7 +204,7 @@ fn build_chart_marks(request: &PageRequest, runs: &[v1::Run], ledger: &[v1::Ledg
         let link = format!("{}runs/{id}", request.up);
         marks.push(Occurrence { class, due: run.scheduled_at_unix_ms, ms, link, title });
     }
-    // Older lines are about occurrences that are not drawn.
+    // The chart begins at the oldest run, so older ledger lines are left out.
     let oldest = runs.last().map_or(i64::MIN, |run| run.scheduled_at_unix_ms);
     for line in ledger {
         let class = match line.fact() {

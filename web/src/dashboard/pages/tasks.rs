@@ -53,7 +53,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     let mut fields = request.query.clone();
     let status = request.read_local(v1::StatusRequest {}).await?;
     let at_most = u64::from(PAGE_ITEMS_MAX);
-    // Few tasks are read whole, so that they can be counted.
+    // If all tasks fit into one reply, read them all, so that the page can show exact counts.
     let is_small = !status.counts_hidden && status.tasks <= at_most;
     let limit = if is_small || fields.has("sort") { PAGE_ITEMS_MAX } else { ROWS_PER_PAGE };
     let call = |fields: &Fields| v1::ListTasksRequest { limit, ..build_tasks_request(fields) };
@@ -92,7 +92,7 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         },
         conditions: count_conditions(if is_whole { &reply.tasks } else { &[] }),
         sorting,
-        // Newer tasks are not included.
+        // An action on all matching tasks must not include tasks that are newer than this page.
         filter: fields.with("cursor", "").with("before", &request.clock.now.to_string()).to_query(),
         rows,
         has_exact_count: all.is_some(),

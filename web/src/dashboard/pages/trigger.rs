@@ -39,7 +39,8 @@ pub(crate) async fn submit(
     let task = request.fetch_task(task).await?.task.unwrap_or_default();
     let params = read_values(&task, fields);
     let mut form = RunForm::new(request, &task, &params);
-    // The back button shows a form with the same key. With other values, it asks for another run.
+    // The request key includes the values. The browser's back button restores a form with the same key, and other values must start a new
+    // run.
     let values = params.iter().map(|param| (&param.key, &param.value));
     let step_key = key.step_request_key(&serde_json::json!([task.id, Vec::from_iter(values)]).to_string());
     let call = v1::TriggerRequest { request: step_key, task: task_ref_by_id(task.id), params };
@@ -58,7 +59,7 @@ pub(crate) async fn submit(
     Ok(request.redirect(&format!("{}{page}", request.up), true, &message))
 }
 
-/// Returns the values of a form. A required field that was left empty has none.
+/// Returns the parameters of a form. An empty required field is omitted, so that the node reports it as missing.
 fn read_values(task: &v1::Task, fields: &Fields) -> Vec<v1::Param> {
     let values = fields.iter().filter_map(|(field, value)| {
         let name = field.strip_prefix(FIELD_PREFIX)?;

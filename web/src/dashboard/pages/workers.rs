@@ -15,10 +15,10 @@ use sched_proto::limits::PAGE_ITEMS_MAX;
 use sched_proto::v1::{self, RunState, WorkerState};
 use std::collections::BTreeSet;
 
-/// Runs that are named for each worker. A link leads to all.
+/// Maximum number of runs in each list on a worker's card. A link leads to the rest.
 const RUNS_SHOWN_MAX: usize = 5;
 
-/// The newest ended runs of all workers, among which those of each one are looked for.
+/// Number of recently ended runs that are read in one call, and then divided among the workers' cards.
 const ENDED_RUNS_READ_MAX: u32 = 200;
 
 #[derive(Template)]
