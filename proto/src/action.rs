@@ -10,7 +10,7 @@ pub use container::HOST_NETWORK;
 mod container;
 mod kubernetes;
 
-use crate::limits::HTTP_TIMEOUT_MS_DEFAULT;
+use crate::limits::{HTTP_TIMEOUT_MS_DEFAULT, check_count};
 use crate::pattern::compile_pattern;
 use crate::v1;
 use prost::Message as _;
@@ -273,11 +273,7 @@ fn check_http(action: &mut HttpAction) -> Result<(), Rejection> {
     if let Some(expect) = &action.expect {
         check_expect_pattern("action.expect", expect)?;
     }
-    let most = limits::EXPECT_HEADERS_MAX;
-    if action.expect_headers.len() > most {
-        let problem = format!("{} given, at most {most}", action.expect_headers.len());
-        return Err(Rejection::invalid("action.expect_header", problem));
-    }
+    check_count("action.expect_header", action.expect_headers.len(), limits::EXPECT_HEADERS_MAX)?;
     action.expect_headers.iter().try_for_each(|header| {
         if !is_header_name(&header.name) {
             let name = truncate_for_message(&header.name);

@@ -100,7 +100,8 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::Invalid { field, .. } => failure.field = truncate_message(field.clone()),
         Rejection::UnknownName { name, .. } => failure.unknown_task = truncate_message(name.clone()),
         Rejection::UnknownUpstream { field, name, .. } => {
-            (failure.field, failure.unknown_task) = (field.clone(), truncate_message(name.clone()))
+            failure.field.clone_from(field);
+            failure.unknown_task = truncate_message(name.clone());
         }
         Rejection::Overloaded { retry_after_ms, .. } => failure.retry_after_ms = *retry_after_ms,
         _ => {}
@@ -133,14 +134,9 @@ pub fn failure_from_status(status: &Status) -> Option<Failure> {
 
 /// Cuts a message at the bound of a header.
 fn truncate_message(mut text: String) -> String {
-    if text.len() <= FAILURE_MESSAGE_BYTES_MAX {
-        return text;
+    if text.len() > FAILURE_MESSAGE_BYTES_MAX {
+        text.truncate(text.floor_char_boundary(FAILURE_MESSAGE_BYTES_MAX));
+        text.push('…');
     }
-    let mut end = FAILURE_MESSAGE_BYTES_MAX;
-    while !text.is_char_boundary(end) {
-        end -= 1;
-    }
-    text.truncate(end);
-    text.push('…');
     text
 }

@@ -1,5 +1,7 @@
 //! Limits of the client API, which both sides observe. The limits of the state machine are in `sched_core::limits`.
 
+use sched_core::Rejection;
+
 /// Largest message either side decodes, in bytes: a batch of submits and a page of tasks fit, garbage does not.
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Size of a client's batch, in bytes: half of [`MESSAGE_BYTES_MAX`], because the last item may be a large one.
@@ -21,3 +23,14 @@ pub const LOGS_CHUNK_BYTES_MAX: usize = 64 * 1024;
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 2 * 1024;
 /// Default timeout of an HTTP action, in milliseconds.
 pub const HTTP_TIMEOUT_MS_DEFAULT: u64 = 30_000;
+
+/// Checks the number of items in a field.
+///
+/// # Errors
+/// There are more than `most`.
+pub fn check_count(field: &str, count: usize, most: usize) -> Result<(), Rejection> {
+    if count > most {
+        return Err(Rejection::invalid(field, format!("{count} given, at most {most}")));
+    }
+    Ok(())
+}

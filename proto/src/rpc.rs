@@ -77,7 +77,8 @@ macro_rules! paged {
             type Item = v1::$item;
 
             fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection> {
-                (self.limit, self.cursor) = (limit, cursor);
+                self.limit = limit;
+                self.cursor = cursor;
                 Ok(())
             }
 
@@ -104,7 +105,8 @@ impl PagedRpc for v1::ListTokensRequest {
     fn set_page(&mut self, limit: u32, cursor: String) -> Result<(), Rejection> {
         let after = if cursor.is_empty() { Ok(0) } else { cursor.parse() };
         let invalid = |_| Rejection::invalid("cursor", format!("{:?} is not a number", truncate_for_message(&cursor)));
-        (self.limit, self.after) = (limit, after.map_err(invalid)?);
+        self.after = after.map_err(invalid)?;
+        self.limit = limit;
         Ok(())
     }
 

@@ -1,6 +1,7 @@
 //! Checks of containers.
 
 use super::{ContainerAction, ContainerLimits, PullPolicy, Volume, check_environment, check_secret_refs};
+use crate::limits::check_count;
 use sched_core::text::truncate_for_message;
 use sched_core::{Rejection, limits};
 
@@ -26,28 +27,19 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
         let problem = format!("{dir:?} is not an absolute path in the container");
         return Err(Rejection::invalid("action.dir", problem));
     }
-    let is_plain = |text: &str| {
-        (1..=limits::NAME_BYTES_MAX).contains(&text.len())
-            && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-:".contains(&b))
-    };
-    if let Some(user) = action.user.as_ref().filter(|user| !is_plain(user)) {
+    if let Some(user) = action.user.as_ref().filter(|user| !is_name(user, b"._-:")) {
         let problem = format!("{:?} is not a user; expected for example 1000:1000", truncate_for_message(user));
         return Err(Rejection::invalid("action.user", problem));
     }
     // `container:NAME` would join the network of any other container.
-    let is_network = |name: &String| is_plain(name) && !name.contains(':');
-    if let Some(name) = action.network.as_ref().filter(|name| !is_network(name)) {
+    if let Some(name) = action.network.as_ref().filter(|name| !is_name(name, b"._-")) {
         let problem = format!(
             "{:?} is not a network; expected none, host, or the name of one that the engine has",
             truncate_for_message(name)
         );
         return Err(Rejection::invalid("action.network", problem));
     }
-    let most = limits::VOLUMES_MAX;
-    if action.volumes.len() > most {
-        let problem = format!("{} given, at most {most}", action.volumes.len());
-        return Err(Rejection::invalid("action.volume", problem));
-    }
+    check_count("action.volume", action.volumes.len(), limits::VOLUMES_MAX)?;
     action.volumes.iter().try_for_each(check_volume)?;
     if action.pull() == PullPolicy::Missing {
         action.set_pull(PullPolicy::Unspecified);
@@ -58,12 +50,11 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
 
 /// Checks the name of an image, as far as it can be wrong for every engine.
 pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Rejection> {
-    let is_name = (1..=limits::NAME_BYTES_MAX).contains(&name.len())
+    let is_image = is_name(name, b"._-/:@")
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-        && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-/:@".contains(&b))
         && !name.contains("..")
         && !name.ends_with(['/', ':', '@']);
-    if is_name {
+    if is_image {
         return Ok(());
     }
     let name = truncate_for_message(name);
@@ -77,13 +68,10 @@ fn is_safe_absolute_path(path: &str) -> bool {
 }
 
 fn check_volume(volume: &Volume) -> Result<(), Rejection> {
-    let is_name = |name: &str| {
-        (2..=limits::NAME_BYTES_MAX).contains(&name.len())
-            && name.starts_with(|c: char| c.is_ascii_alphanumeric())
-            && name.bytes().all(|b| b.is_ascii_alphanumeric() || b"._-".contains(&b))
-    };
     let source = &volume.source;
-    if (is_safe_absolute_path(source) || is_name(source))
+    let is_volume_name =
+        is_name(source, b"._-") && source.len() > 1 && source.starts_with(|c: char| c.is_ascii_alphanumeric());
+    if (is_safe_absolute_path(source) || is_volume_name)
         && is_safe_absolute_path(&volume.target)
         && volume.target != "/"
     {
@@ -110,6 +98,12 @@ fn check_container_limits(given: &ContainerLimits) -> Result<(), Rejection> {
         return Err(Rejection::invalid("action.cpus", problem));
     }
     Ok(())
+}
+
+/// Whether a string has the length of a name, and only letters, digits and this punctuation.
+fn is_name(text: &str, punctuation: &[u8]) -> bool {
+    (1..=limits::NAME_BYTES_MAX).contains(&text.len())
+        && text.bytes().all(|b| b.is_ascii_alphanumeric() || punctuation.contains(&b))
 }
 
 #[cfg(test)]

@@ -3,15 +3,14 @@
 use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::config::{Config, check_setting_key};
-use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
+use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey, RunId, TaskId, TaskRef};
 use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::run::LostRunOutcome;
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Interval, Jitter, RequiredOutcome, Schedule};
 use sched_core::task::{NextRun, ParamSpec, PolicySpec, TaskSpec, TaskState};
 use sched_core::{Rejection, Timestamp};
 
-/// The namespace and the zone that an empty text stands for.
-const NAMESPACE_DEFAULT: &str = "default";
+/// The zone that an empty string stands for.
 const ZONE_DEFAULT: &str = "UTC";
 
 fn missing_field(field: &str, expected: &str) -> Rejection {
@@ -48,7 +47,7 @@ pub fn task_spec(wire: v1::TaskSpec, accepted_at: Timestamp) -> Result<TaskSpec,
     let action = wire.action.and_then(|action| action.kind);
     let action = action.ok_or_else(|| missing_field("action", "one of command, http, mail, queue, sample"))?;
     Ok(TaskSpec {
-        namespace: text_or_default(wire.namespace, NAMESPACE_DEFAULT),
+        namespace: text_or_default(wire.namespace, DEFAULT_NAMESPACE),
         name: wire.name,
         labels: wire.labels,
         owner: wire.owner,
@@ -129,7 +128,7 @@ fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
 ///
 /// When one of them is not a valid name.
 pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Rejection> {
-    let namespace = text_or_default(namespace, NAMESPACE_DEFAULT);
+    let namespace = text_or_default(namespace, DEFAULT_NAMESPACE);
     sched_core::validate::validate_name("namespace", &namespace)?;
     sched_core::validate::validate_name("name", &name)?;
     Ok((namespace, name))
@@ -221,7 +220,7 @@ fn dst_policy(field: &str, number: i32) -> Result<DstPolicy, Rejection> {
 pub fn lost_run_outcome(number: i32) -> Result<LostRunOutcome, Rejection> {
     Ok(match decode_enum("resolution", number)? {
         v1::Resolution::Unspecified => {
-            return Err(Rejection::invalid("resolution", "is missing; expected failed, finished or retry"));
+            return Err(missing_field("resolution", "failed, finished or retry"));
         }
         v1::Resolution::Failed => LostRunOutcome::Failed,
         v1::Resolution::Finished => LostRunOutcome::Finished,
@@ -239,7 +238,7 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
     match wire.and_then(|task| task.by) {
         Some(By::Id(id)) => Ok(TaskRef::Id(TaskId(id))),
         Some(By::Named(named)) => {
-            let namespace = text_or_default(named.namespace, NAMESPACE_DEFAULT);
+            let namespace = text_or_default(named.namespace, DEFAULT_NAMESPACE);
             sched_core::validate::validate_name("namespace", &namespace)?;
             sched_core::validate::validate_name("task", &named.name)?;
             Ok(TaskRef::Name { namespace, name: named.name })
@@ -272,7 +271,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
             nonce: (u128::from(client.nonce_high) << 64) | u128::from(client.nonce_low),
         }),
         Some(Key::Caller(caller)) => {
-            let namespace = text_or_default(caller.namespace, NAMESPACE_DEFAULT);
+            let namespace = text_or_default(caller.namespace, DEFAULT_NAMESPACE);
             sched_core::validate::validate_name("request.caller.namespace", &namespace)?;
             if caller.key.is_empty() || caller.key.len() > NAME_BYTES_MAX {
                 let size = caller.key.len();

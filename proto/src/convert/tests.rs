@@ -165,9 +165,12 @@ fn every_schedule_action_and_lost_run_outcome_round_trips() {
         let task = to_wire::task_spec(&TaskSpec::new(Schedule::Now, encoded));
         assert_eq!(task.action, Some(v1::Action { kind: Some(action) }));
     }
-    for resolution in [LostRunOutcome::Failed, LostRunOutcome::Finished, LostRunOutcome::Retry] {
-        let wire = to_wire::lost_run_outcome(resolution).into();
-        assert_eq!(from_wire::lost_run_outcome(wire), Ok(resolution));
+    for (wire, resolution) in [
+        (v1::Resolution::Failed, LostRunOutcome::Failed),
+        (v1::Resolution::Finished, LostRunOutcome::Finished),
+        (v1::Resolution::Retry, LostRunOutcome::Retry),
+    ] {
+        assert_eq!(from_wire::lost_run_outcome(wire.into()), Ok(resolution));
     }
     assert!(from_wire::lost_run_outcome(0).is_err() && from_wire::lost_run_outcome(9).is_err());
 }

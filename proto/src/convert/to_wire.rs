@@ -14,7 +14,7 @@ use sched_core::command::SpoolOp;
 use sched_core::ids::{RequestKey, RunId, TaskId, TaskRef};
 use sched_core::reason::RunReason;
 use sched_core::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
-use sched_core::run::{Attempt, AttemptEnd, LostRunOutcome, ResourceUsage, Run, RunOrigin, RunState};
+use sched_core::run::{Attempt, AttemptEnd, ResourceUsage, Run, RunOrigin, RunState};
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Interval, RepeatedTimePolicy, RequiredOutcome, Schedule, SkippedTimePolicy,
 };
@@ -173,15 +173,24 @@ pub(super) fn dst_policy(dst: DstPolicy) -> v1::DstPolicy {
     match dst {
         DstPolicy::Shift => v1::DstPolicy::Shift,
         DstPolicy::Skip => v1::DstPolicy::Skip,
-        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::First) => v1::DstPolicy::ShiftFirst,
-        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Second) => v1::DstPolicy::ShiftSecond,
-        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Both) => v1::DstPolicy::ShiftBoth,
-        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First) => v1::DstPolicy::LaterFirst,
-        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second) => v1::DstPolicy::LaterSecond,
-        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both) => v1::DstPolicy::LaterBoth,
-        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::First) => v1::DstPolicy::SkipFirst,
-        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second) => v1::DstPolicy::SkipSecond,
-        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) => v1::DstPolicy::SkipBoth,
+        DstPolicy::Exactly(skipped, repeated) => {
+            let [first, second, both] = match skipped {
+                SkippedTimePolicy::Shift => {
+                    [v1::DstPolicy::ShiftFirst, v1::DstPolicy::ShiftSecond, v1::DstPolicy::ShiftBoth]
+                }
+                SkippedTimePolicy::Later => {
+                    [v1::DstPolicy::LaterFirst, v1::DstPolicy::LaterSecond, v1::DstPolicy::LaterBoth]
+                }
+                SkippedTimePolicy::Skip => {
+                    [v1::DstPolicy::SkipFirst, v1::DstPolicy::SkipSecond, v1::DstPolicy::SkipBoth]
+                }
+            };
+            match repeated {
+                RepeatedTimePolicy::First => first,
+                RepeatedTimePolicy::Second => second,
+                RepeatedTimePolicy::Both => both,
+            }
+        }
     }
 }
 
@@ -249,7 +258,6 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         missed_at_unix_ms: status.recent.missed_at.map(Timestamp::as_millis),
         failing_since_unix_ms: status.failing_since().map(Timestamp::as_millis),
         usual_ms: status.recent.usual_ms,
-        // Only some lists have it.
     }
 }
 
@@ -267,15 +275,6 @@ pub fn occurrence_outcome(mark: OccurrenceOutcome) -> v1::Mark {
 /// The name of a run.
 pub fn run_id(id: RunId) -> v1::RunId {
     v1::RunId { task: id.task.0, number: id.number }
-}
-
-/// The outcome that an operator sets for a lost run.
-pub fn lost_run_outcome(resolution: LostRunOutcome) -> v1::Resolution {
-    match resolution {
-        LostRunOutcome::Failed => v1::Resolution::Failed,
-        LostRunOutcome::Finished => v1::Resolution::Finished,
-        LostRunOutcome::Retry => v1::Resolution::Retry,
-    }
 }
 
 /// A run's state. [`run`] adds why it is pending.
