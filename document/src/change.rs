@@ -1,7 +1,7 @@
 //! A task with some fields changed, and all else as it was.
 
 use crate::document::{self, Document};
-use crate::field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, name};
+use crate::field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, is_within, name};
 use crate::task::{Context, Task};
 use sched_core::Rejection;
 use sched_core::task::TaskSpec;
@@ -39,10 +39,7 @@ pub fn apply_changes(
     for name in unset {
         merged.unset(name)?;
     }
-    let changes = |part: &str| {
-        let is_of_part = |name: &String| name.strip_prefix(part).is_some_and(|rest| rest.starts_with('.'));
-        given.has_section(part) || unset.iter().any(is_of_part)
-    };
+    let changes = |part: &str| given.has_section(part) || unset.iter().any(|name| is_within(name, part));
     rebuild_task(stored, &merged, changes, context)
 }
 
@@ -96,12 +93,12 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
 fn check_field_path(place: &str) -> Result<(), Rejection> {
     // Mappings whose values can be secrets, and another name for a list.
     const ALIAS_PATHS: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
-    let is_within = |outer: &str| place.strip_prefix(outer).is_some_and(|rest| rest.starts_with('.'));
     let is_known = |field: &Field| {
-        let is_part = field.name.strip_prefix(place).is_some_and(|rest| rest.starts_with('.'));
-        field.name == place || is_part || (field.form == ValueKind::Map && is_within(&field.name))
+        field.name == place
+            || is_within(&field.name, place)
+            || (field.form == ValueKind::Map && is_within(place, &field.name))
     };
-    if ALIAS_PATHS.contains(&place) || is_within(ALIAS_PATHS[0]) || fields().iter().any(is_known) {
+    if ALIAS_PATHS.contains(&place) || is_within(place, ALIAS_PATHS[0]) || fields().iter().any(is_known) {
         return Ok(());
     }
     let (prefix, key) = match place.rsplit_once('.') {

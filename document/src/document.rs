@@ -1,6 +1,6 @@
 //! A task document in memory, and its place in JSON and YAML.
 
-use crate::field::{Field, ValueKind, field, fields, name};
+use crate::field::{Field, ValueKind, field, fields, is_within, name};
 use crate::secret::{self, SecretOrText};
 use sched_core::Rejection;
 use sched_core::text::closest_match;
@@ -34,7 +34,7 @@ impl Document {
     /// Whether something is written for a field of this part, for example `schedule`.
     pub fn has_section(&self, part: &str) -> bool {
         let mut names = self.texts.keys().chain(self.bytes.keys());
-        names.any(|name| name.strip_prefix(part).is_some_and(|rest| rest.starts_with('.')))
+        names.any(|name| is_within(name, part))
     }
 
     /// Returns the text of a field; the first item of a list.
@@ -130,9 +130,7 @@ impl Document {
             let keys: Vec<String> = over.list(given).iter().map(|item| key(given, item)).collect();
             let is_kept = |item: &&String| !keys.contains(&key(instead, item));
             let kept: Vec<String> = self.list(instead).iter().filter(is_kept).cloned().collect();
-            if let Some(field) = field(instead) {
-                self.set(field, kept);
-            }
+            self.write_field(instead, kept);
         }
         for (given, instead) in [
             (name::ACTION_STDIN, name::ACTION_SECRET_INPUT),
@@ -150,12 +148,10 @@ impl Document {
     pub(crate) fn restore_binary_fields(&mut self, original: &Document) {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
-            let shown = match serde_json::from_slice::<serde_json::Value>(bytes) {
-                Ok(value) if field.form == ValueKind::Json => value.to_string(),
-                _ if field.form == ValueKind::Json => {
-                    serde_json::Value::from(String::from_utf8_lossy(bytes)).to_string()
-                }
-                _ => String::from_utf8_lossy(bytes).into_owned(),
+            let shown = if field.form == ValueKind::Json {
+                bytes_as_json(field, bytes).to_string()
+            } else {
+                String::from_utf8_lossy(bytes).into_owned()
             };
             if self.text(name) == Some(shown.as_str()) {
                 self.texts.remove(name);
@@ -202,8 +198,7 @@ struct Section<'a> {
 
 impl Serialize for Document {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
-        let (document, prefix) = (self, "");
-        Section { document, prefix }.serialize(serializer)
+        Section { document: self, prefix: "" }.serialize(serializer)
     }
 }
 
@@ -268,11 +263,7 @@ impl Serialize for FieldValue<'_> {
         let number =
             |text: &String| serde_json::from_str(text).unwrap_or_else(|_| serde_json::Value::from(text.as_str()));
         if let Some(bytes) = self.document.bytes(name) {
-            // As well as JSON can say it.
-            return match serde_json::from_slice::<serde_json::Value>(bytes) {
-                Ok(value) if self.field.form == ValueKind::Json => value.serialize(serializer),
-                _ => serializer.serialize_str(&String::from_utf8_lossy(bytes)),
-            };
+            return bytes_as_json(self.field, bytes).serialize(serializer);
         }
         match self.field.form {
             ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => serializer.serialize_str(text),
@@ -369,8 +360,7 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
                 if self.document.has(&name) && !field.form.is_list() {
                     return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
                 }
-                let (form, in_list) = (&field.form, false);
-                let items = map.next_value_seed(FieldValueVisitor { form, in_list })?;
+                let items = map.next_value_seed(FieldValueVisitor { form: &field.form, in_list: false })?;
                 self.document.extend(field, items);
             } else if fields().iter().any(|field| field.name.starts_with(&prefix)) {
                 map.next_value_seed(SectionVisitor { document: self.document, prefix: &prefix, tasks: None })?;
@@ -423,7 +413,7 @@ impl SectionVisitor<'_> {
     }
 }
 
-/// Reads a mapping whose values can be secrets. A key that comes twice is an error, not a surprise.
+/// Reads a mapping whose values can be secrets.
 struct SecretMapVisitor;
 
 type Entries = BTreeMap<String, SecretOrText>;
@@ -447,15 +437,8 @@ impl<'de> Visitor<'de> for SecretMapVisitor {
         Ok(Entries::new())
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Entries, A::Error> {
-        let mut values = Entries::new();
-        while let Some((key, value)) = map.next_entry::<String, SecretOrText>()? {
-            if values.contains_key(&key) {
-                return Err(de::Error::custom(format!("{key:?} is given twice")));
-            }
-            values.insert(key, value);
-        }
-        Ok(values)
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Entries, A::Error> {
+        read_unique_entries(map, PhantomData)
     }
 }
 
@@ -588,8 +571,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
                 }
             }
             ValueKind::Texts | ValueKind::Numbers if !self.in_list => {
-                let (form, in_list) = (self.form, true);
-                while let Some(item) = list.next_element_seed(FieldValueVisitor { form, in_list })? {
+                while let Some(item) = list.next_element_seed(FieldValueVisitor { form: self.form, in_list: true })? {
                     items.extend(item);
                 }
             }
@@ -598,23 +580,17 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
         Ok(items)
     }
 
-    /// A key that comes twice is an error, not a surprise.
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Vec<String>, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, map: A) -> Result<Vec<String>, A::Error> {
         if *self.form != ValueKind::Map {
             return Err(de::Error::invalid_type(de::Unexpected::Map, &self));
         }
-        let mut pairs: BTreeMap<String, String> = BTreeMap::new();
-        while let Some((key, value)) = map.next_entry_seed(PhantomData::<String>, StringVisitor)? {
-            if pairs.contains_key(&key) {
-                return Err(de::Error::custom(format!("{key:?} is given twice")));
-            }
-            pairs.insert(key, value);
-        }
+        let pairs = read_unique_entries(map, StringVisitor)?;
         Ok(pairs.iter().map(|(key, value)| format!("{key}={value}")).collect())
     }
 }
 
 /// Reads a text that stands in a list or a mapping.
+#[derive(Clone, Copy)]
 struct StringVisitor;
 
 impl<'de> DeserializeSeed<'de> for StringVisitor {
@@ -635,5 +611,28 @@ impl<'de> Visitor<'de> for StringVisitor {
 
     fn visit_str<E: de::Error>(self, text: &str) -> Result<String, E> {
         Ok(text.to_owned())
+    }
+}
+
+/// Reads a mapping. A repeated key is an error, because one of its values would be lost silently.
+fn read_unique_entries<'de, A: MapAccess<'de>, S: DeserializeSeed<'de> + Copy>(
+    mut map: A,
+    seed: S,
+) -> Result<BTreeMap<String, S::Value>, A::Error> {
+    let mut entries = BTreeMap::new();
+    while let Some((key, value)) = map.next_entry_seed(PhantomData::<String>, seed)? {
+        if entries.contains_key(&key) {
+            return Err(de::Error::custom(format!("{key:?} is given twice")));
+        }
+        entries.insert(key, value);
+    }
+    Ok(entries)
+}
+
+/// Returns binary content as well as JSON can hold it: as its value in a JSON field, and otherwise as a lossy string.
+fn bytes_as_json(field: &Field, bytes: &[u8]) -> serde_json::Value {
+    match serde_json::from_slice(bytes) {
+        Ok(value) if field.form == ValueKind::Json => value,
+        _ => String::from_utf8_lossy(bytes).into(),
     }
 }

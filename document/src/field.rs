@@ -1,7 +1,6 @@
 //! The table of fields that a task document can have. Each is also a flag of `schedcli enqueue`.
 
 use crate::slot::ActionFieldRef;
-use sched_core::schedule::{DstPolicy, RepeatedTimePolicy, SkippedTimePolicy};
 use sched_core::task::{POLICIES, PolicyValueKind};
 use sched_core::text::truncate_for_message;
 use sched_proto::action::Action;
@@ -131,41 +130,19 @@ macro_rules! rows {
     };
 }
 
-/// Returns the help text of a policy for clock changes.
-fn dst_policy_help(dst: DstPolicy) -> &'static str {
-    match dst {
-        DstPolicy::Shift => "Like shift-first, but hourly and finer schedules count absolute time (default)",
-        DstPolicy::Skip => "Like skip-first, but hourly and finer schedules count absolute time",
-        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::First) => {
-            "Skipped times run right after the gap, repeated ones the first time"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Second) => {
-            "Skipped times run right after the gap, repeated ones the second time"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Shift, RepeatedTimePolicy::Both) => {
-            "Skipped times run right after the gap, repeated ones both times"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::First) => {
-            "Skipped times run later by the gap, repeated ones the first time"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Second) => {
-            "Skipped times run later by the gap, repeated ones the second time"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Later, RepeatedTimePolicy::Both) => {
-            "Skipped times run later by the gap, repeated ones both times"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::First) => {
-            "Skipped times do not run, repeated ones run the first time"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Second) => {
-            "Skipped times do not run, repeated ones run the second time"
-        }
-        DstPolicy::Exactly(SkippedTimePolicy::Skip, RepeatedTimePolicy::Both) => {
-            "Skipped times do not run, repeated ones run both times"
-        }
-    }
-}
-
+const DST_POLICY_CHOICES: [(&str, &str); 11] = [
+    ("shift", "Like shift-first, but hourly and finer schedules count absolute time (default)"),
+    ("skip", "Like skip-first, but hourly and finer schedules count absolute time"),
+    ("shift-first", "Skipped times run right after the gap, repeated ones the first time"),
+    ("shift-second", "Skipped times run right after the gap, repeated ones the second time"),
+    ("shift-both", "Skipped times run right after the gap, repeated ones both times"),
+    ("later-first", "Skipped times run later by the gap, repeated ones the first time"),
+    ("later-second", "Skipped times run later by the gap, repeated ones the second time"),
+    ("later-both", "Skipped times run later by the gap, repeated ones both times"),
+    ("skip-first", "Skipped times do not run, repeated ones run the first time"),
+    ("skip-second", "Skipped times do not run, repeated ones run the second time"),
+    ("skip-both", "Skipped times do not run, repeated ones run both times"),
+];
 const PARENT_OUTCOME_CHOICES: [(&str, &str); 3] =
     [("success", "They finished (default)"), ("failure", "They failed, were missed or cancelled"), ("any", "Either")];
 const CLOSED_DAY_POLICY_CHOICES: [(&str, &str); 3] = [
@@ -216,7 +193,7 @@ rows! {
     SCHEDULE_MANUAL "schedule.manual" "" Flag, "Only when triggered by `schedcli run`";
     SCHEDULE_TZ "schedule.tz" "Z" Text of &[name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_AT, name::SCHEDULE_EVERY],
         "Zone of cron, rules and local times, by its IANA name [default: UTC; a local time needs one]";
-    SCHEDULE_DST "schedule.dst" "POLICY" Word(DstPolicy::ALL.map(|(dst, word)| (word, dst_policy_help(dst)))) of WALL_CLOCK_SCHEDULE_FIELDS,
+    SCHEDULE_DST "schedule.dst" "POLICY" Word(DST_POLICY_CHOICES) of WALL_CLOCK_SCHEDULE_FIELDS,
         "What happens to local times that a clock change skips or repeats; see docs/reference/schedules.md [default: shift]";
     SCHEDULE_BEFORE "schedule.before" "D" Text of &[name::SCHEDULE_AT],
         "Run this long before `schedule.at`: a reminder of an event, which `schedcli move` moves with the event";
@@ -327,4 +304,19 @@ pub fn fields() -> &'static [Field] {
 /// Returns the field with a name.
 pub fn field(name: &str) -> Option<&'static Field> {
     fields().iter().find(|field| field.name == name)
+}
+
+/// Whether the field `name` lies below `section`, as `schedule.cron` lies below `schedule`.
+pub(crate) fn is_within(name: &str, section: &str) -> bool {
+    name.strip_prefix(section).is_some_and(|rest| rest.starts_with('.'))
+}
+
+#[cfg(test)]
+mod tests {
+    use sched_core::schedule::DstPolicy;
+
+    #[test]
+    fn every_dst_policy_is_a_choice() {
+        assert_eq!(super::DST_POLICY_CHOICES.map(|(word, _)| word), DstPolicy::ALL.map(|(_, word)| word));
+    }
 }

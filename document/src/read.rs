@@ -234,12 +234,8 @@ impl<'de> Visitor<'de> for OneOrMany {
         }
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Tasks, A::Error> {
-        let mut tasks = Vec::new();
-        while let Some(task) = list.next_element()? {
-            tasks.push(task);
-        }
-        Ok(Tasks(tasks))
+    fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Tasks, A::Error> {
+        Vec::deserialize(de::value::SeqAccessDeserializer::new(list)).map(Tasks)
     }
 
     /// An empty document between two `---`.

@@ -4,7 +4,7 @@ use crate::document::{Document, TASKS_KEY};
 use crate::field::{Field, ValueKind, fields, name};
 use crate::params::Declarations;
 use schemars::generate::SchemaSettings;
-use schemars::{JsonSchema, Schema, SchemaGenerator};
+use schemars::{JsonSchema, Schema, SchemaGenerator, json_schema};
 use serde_json::{Map, Value, json};
 use std::borrow::Cow;
 
@@ -18,7 +18,7 @@ impl JsonSchema for Document {
         let text = "A task, as in the files of `schedcli enqueue -f`. docs/reference/tasks.md explains the fields.";
         schema.insert("description".to_owned(), text.into());
         schema.insert("required".to_owned(), json!(["action"]));
-        schema.into()
+        schema
     }
 }
 
@@ -43,7 +43,7 @@ pub fn file_schema() -> Value {
 }
 
 /// Returns the schema of the fields whose names begin with a prefix.
-fn section_schema(prefix: &str) -> Map<String, Value> {
+fn section_schema(prefix: &str) -> Schema {
     let mut properties = Map::new();
     for field in fields() {
         let Some(rest) = field.name.strip_prefix(prefix) else {
@@ -69,11 +69,7 @@ fn section_schema(prefix: &str) -> Map<String, Value> {
     if let Some(calendars) = properties.get("calendars").cloned() {
         properties.insert("calendar".to_owned(), calendars);
     }
-    let mut schema = Map::new();
-    schema.insert("type".to_owned(), "object".into());
-    schema.insert("properties".to_owned(), properties.into());
-    schema.insert("additionalProperties".to_owned(), false.into());
-    schema
+    json_schema!({ "type": "object", "properties": properties, "additionalProperties": false })
 }
 
 /// Returns the schema of a field's value. `null` stands for an absent field.

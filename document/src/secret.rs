@@ -9,10 +9,7 @@ use std::fmt;
 
 /// Reads a reference. A brace in a secret's name would be ambiguous.
 pub(crate) fn read(field: &str, text: &str) -> Result<SecretRef, Rejection> {
-    let (prefix, name) = match text.strip_suffix('}').and_then(|rest| rest.rsplit_once('{')) {
-        Some(parts) => parts,
-        None => ("", text),
-    };
+    let (prefix, name) = text.strip_suffix('}').and_then(|rest| rest.rsplit_once('{')).unwrap_or(("", text));
     if name.is_empty() || name.contains(['{', '}']) {
         let problem = format!("{text:?} names no secret; expected for example db-password, or Bearer {{api}}");
         return Err(Rejection::invalid(field, problem));

@@ -260,14 +260,9 @@ impl Document {
             _ => Schedule::Now,
         };
         let name = self.text(name::NAME).unwrap_or_default();
-        match Recurrence::compile(&schedule, name, context.zones) {
-            Ok(_) => Ok(schedule),
-            // An unknown zone has been found already.
-            Err(error) => {
-                self.zone(context)?;
-                Err(Rejection::invalid(form.unwrap_or("schedule"), error.to_string()))
-            }
-        }
+        Recurrence::compile(&schedule, name, context.zones)
+            .map_err(|error| Rejection::invalid(form.unwrap_or("schedule"), error.to_string()))?;
+        Ok(schedule)
     }
 
     /// Reads ids and names of tasks, of which one text may hold several.

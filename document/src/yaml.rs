@@ -36,7 +36,8 @@ pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPol
         budget.max_events = budget.max_events.max(2 * text.len());
         budget.enforce_alias_anchor_ratio = false;
         if aliases == AliasPolicy::Refused {
-            (budget.max_aliases, budget.max_anchors) = (0, 0);
+            budget.max_aliases = 0;
+            budget.max_anchors = 0;
         }
     }
     let mut bytes = text.as_bytes();
@@ -96,11 +97,7 @@ enum Value {
 /// The value has keys that are no texts.
 pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_json::Error> {
     let mut text = String::new();
-    match serde_json::from_str(&serde_json::to_string(value)?)? {
-        Value::Mapping(map) if map.is_empty() => text.push_str("{}\n"),
-        Value::Sequence(list) if list.is_empty() => text.push_str("[]\n"),
-        value => write_block(&mut text, &value, 0),
-    }
+    write_block(&mut text, &serde_json::from_str(&serde_json::to_string(value)?)?, 0);
     Ok(text)
 }
 
@@ -110,6 +107,8 @@ const IMPLICIT_KEY_CHARS_MAX: usize = 1024;
 /// Writes a value that begins on a line of its own.
 fn write_block(text: &mut String, value: &Value, depth: usize) {
     match value {
+        Value::Mapping(map) if map.is_empty() => text.push_str("{}\n"),
+        Value::Sequence(list) if list.is_empty() => text.push_str("[]\n"),
         Value::Mapping(map) => {
             for (key, value) in map {
                 indent(text, depth);
@@ -139,22 +138,12 @@ fn write_block(text: &mut String, value: &Value, depth: usize) {
 
 /// Writes a value behind a key or a dash: scalars on the same line, the rest below.
 fn write_nested_value(text: &mut String, value: &Value, depth: usize) {
-    match value {
-        Value::Mapping(map) if !map.is_empty() => {
-            text.push('\n');
-            write_block(text, value, depth);
-        }
-        Value::Sequence(list) if !list.is_empty() => {
-            text.push('\n');
-            write_block(text, value, depth);
-        }
-        Value::Mapping(_) => text.push_str(" {}\n"),
-        Value::Sequence(_) => text.push_str(" []\n"),
-        scalar => {
-            text.push(' ');
-            write_block(text, scalar, depth);
-        }
-    }
+    text.push(match value {
+        Value::Mapping(map) if !map.is_empty() => '\n',
+        Value::Sequence(list) if !list.is_empty() => '\n',
+        _ => ' ',
+    });
+    write_block(text, value, depth);
 }
 
 fn indent(text: &mut String, depth: usize) {
