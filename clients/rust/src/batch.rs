@@ -6,6 +6,7 @@ use crate::error::ClientError;
 use crate::request::Submission;
 use futures::{Stream, StreamExt as _};
 use parking_lot::Mutex;
+use prost::Message as _;
 use sched_core::call::Call;
 use sched_proto::convert::{self, is_retryable};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
@@ -66,9 +67,9 @@ impl Client {
         // The last reply for each item: accepted items stay accepted when the others run out of time.
         let last: Mutex<Option<v1::SubmitManyReply>> = Mutex::default();
         let send = |node: &Connection| {
-            let (mut node, request, last) = (node.scheduler_client(), request.clone(), &last);
+            let (reply, last) = (node.stub().unary(tonic::Request::new(request.clone())), &last);
             async move {
-                let reply = node.submit_many(request).await?;
+                let reply = reply.await?;
                 *last.lock() = Some(reply.get_ref().clone());
                 // An item that a node could not decide is not refused: the batch goes to the next node, like a failed call. Under the same
                 // request keys, accepted items get the same answer as before.
@@ -83,24 +84,14 @@ impl Client {
             Err(error) => {
                 let last = last.into_inner();
                 let reply = last.filter(|last| last.results.len() == batch.len()).ok_or(error.clone())?;
-                let outcome = |result: v1::SubmitResult| match (retryable_failure(&result).is_none(), result.result) {
-                    (true, Some(v1::submit_result::Result::Accepted(accepted))) => Ok(accepted),
-                    (true, Some(v1::submit_result::Result::Refused(failure))) => Err(ClientError::Refused(failure)),
-                    _ => Err(error.clone()),
-                };
-                return Ok(reply.results.into_iter().map(outcome).collect());
+                return Ok(item_results(reply, || error.clone()));
             }
         };
         if reply.results.len() != batch.len() {
             let (got, sent) = (reply.results.len(), batch.len());
             return Err(self.protocol_error(&format!("{got} results for {sent} tasks")));
         }
-        let outcome = |result: v1::SubmitResult| match result.result {
-            Some(v1::submit_result::Result::Accepted(accepted)) => Ok(accepted),
-            Some(v1::submit_result::Result::Refused(failure)) => Err(ClientError::Refused(failure)),
-            None => Err(self.protocol_error("a result is empty")),
-        };
-        Ok(reply.results.into_iter().map(outcome).collect())
+        Ok(item_results(reply, || self.protocol_error("a result is empty")))
     }
 
     /// Submits a stream of tasks in batches, several of them in flight at once, and returns the results in order.
@@ -114,10 +105,7 @@ impl Client {
         submissions
             .ready_chunks(SUBMIT_MANY_ITEMS_MAX)
             .map(move |batch| async move {
-                match self.submit_many(&batch).await {
-                    Ok(results) => results,
-                    Err(error) => batch.iter().map(|_| Err(error.clone())).collect(),
-                }
+                self.submit_many(&batch).await.unwrap_or_else(|error| vec![Err(error); batch.len()])
             })
             .buffered(BATCHES_IN_FLIGHT)
             .flat_map(futures::stream::iter)
@@ -128,15 +116,10 @@ impl Client {
 fn batch_len(items: &[v1::SubmitRequest]) -> usize {
     let mut bytes = 0;
     let fits = items.iter().take(SUBMIT_MANY_ITEMS_MAX).take_while(|item| {
-        bytes += encoded_len(item);
+        bytes += item.encoded_len();
         bytes <= BATCH_BYTES_TARGET
     });
     fits.count().max(1)
-}
-
-fn encoded_len(item: &v1::SubmitRequest) -> usize {
-    use prost::Message as _;
-    item.encoded_len()
 }
 
 /// Returns why an item of a batch is neither accepted nor refused for good.
@@ -145,4 +128,19 @@ fn retryable_failure(result: &v1::SubmitResult) -> Option<&v1::Failure> {
         Some(v1::submit_result::Result::Refused(failure)) if is_retryable(failure.kind()) => Some(failure),
         _ => None,
     }
+}
+
+/// Returns the result of each item. Items that were neither accepted nor rejected for good get the error `undecided`.
+fn item_results(
+    reply: v1::SubmitManyReply,
+    undecided: impl Fn() -> ClientError,
+) -> Vec<Result<v1::TaskReply, ClientError>> {
+    let outcome = |item: v1::SubmitResult| match item.result {
+        Some(v1::submit_result::Result::Accepted(accepted)) => Ok(accepted),
+        Some(v1::submit_result::Result::Refused(failure)) if !is_retryable(failure.kind()) => {
+            Err(ClientError::Refused(failure))
+        }
+        _ => Err(undecided()),
+    };
+    reply.results.into_iter().map(outcome).collect()
 }

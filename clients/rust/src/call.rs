@@ -10,7 +10,7 @@ use sched_proto::metadata;
 use sched_proto::v1::{Failure, FailureKind};
 use sched_trust::UntrustedServerError;
 use std::collections::VecDeque;
-use std::error::Error as _;
+use std::error::Error;
 use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
@@ -53,14 +53,10 @@ pub(crate) struct RetryingCaller {
 
 /// Outcome of one attempt.
 enum AttemptOutcome<T> {
-    Answered(T),
-    /// An answer that no other node would give differently.
-    Refused(Failure),
+    /// A reply, or a rejection that every other node would repeat.
+    Answered(Result<T, Failure>),
     /// Try again: at once at `hint`, else at the next node.
-    Again {
-        hint: Option<Arc<KnownNode>>,
-        pause: Duration,
-    },
+    Again { hint: Option<Arc<KnownNode>>, pause: Duration },
     /// A server that is not a node answered.
     Foreign,
     /// The server does not belong to the cluster, and got nothing.
@@ -108,12 +104,11 @@ impl RetryingCaller {
                 let attempt = self.attempt(&target, limit, &send, &mut record).await?;
                 // Time that a node spends in a requested wait does not count towards the deadline.
                 deadline += began.elapsed().min(call.poll);
-                if matches!(attempt, AttemptOutcome::Answered(_) | AttemptOutcome::Refused(_)) {
-                    self.budget.record_answer();
-                }
                 match attempt {
-                    AttemptOutcome::Answered(reply) => return Ok(reply),
-                    AttemptOutcome::Refused(failure) => return Err(ClientError::Refused(failure)),
+                    AttemptOutcome::Answered(reply) => {
+                        self.budget.record_answer();
+                        return reply.map_err(ClientError::Refused);
+                    }
                     AttemptOutcome::Again { hint, pause: asked_for } => {
                         pause = pause.max(asked_for);
                         if let Some(leader) = hint {
@@ -180,7 +175,7 @@ impl RetryingCaller {
                 if let Some(leader) = metadata::leader(response.metadata()) {
                     self.targets.learn_leader(leader);
                 }
-                Ok(AttemptOutcome::Answered(response.into_inner()))
+                Ok(AttemptOutcome::Answered(Ok(response.into_inner())))
             }
             Err(status) => Ok(self.classify_error(target, &connection, &status, record)),
         }
@@ -206,7 +201,7 @@ impl RetryingCaller {
             .or(Some(failure.leader.as_str()).filter(|leader| metadata::is_address(leader)));
         let hint = leader.and_then(|leader| self.targets.learn_leader(leader));
         if !is_retryable(failure.kind()) {
-            return AttemptOutcome::Refused(failure);
+            return AttemptOutcome::Answered(Err(failure));
         }
         record.record_error(target, failure.message.clone());
         record.maybe_done |= failure.kind() == FailureKind::OutcomeUnknown;
@@ -299,14 +294,7 @@ impl AttemptHistory {
 
 /// Whether the request was never sent, because there was no connection.
 pub(crate) fn was_never_sent(status: &Status) -> bool {
-    let mut source = status.source();
-    while let Some(error) = source {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        source = error.source();
-    }
-    false
+    causes(status).any(|error| error.is::<tonic::ConnectError>())
 }
 
 /// Whether another token could change the answer.
@@ -319,13 +307,7 @@ pub(crate) fn describe_status(status: &Status) -> String {
     if let Some(reason) = UntrustedServerError::find_in_error_chain(status) {
         return reason.to_string();
     }
-    let mut deepest = None;
-    let mut source = status.source();
-    while let Some(error) = source {
-        deepest = Some(error.to_string());
-        source = error.source();
-    }
-    match (deepest, status.code()) {
+    match (causes(status).last().map(ToString::to_string), status.code()) {
         // nginx without HTTP/2, and Caddy for an unknown name, end the handshake before they show a certificate.
         (Some(root), _) if root.starts_with("received fatal alert") => {
             format!("{root}; check the address, or make the proxy pass TCP through instead of ending TLS")
@@ -339,4 +321,9 @@ pub(crate) fn describe_status(status: &Status) -> String {
             format!("answers {code:?}: {said}")
         }
     }
+}
+
+/// Returns the chain of errors below a status, the deepest last.
+fn causes(status: &Status) -> impl Iterator<Item = &(dyn Error + 'static)> {
+    std::iter::successors(status.source(), |&error| error.source())
 }

@@ -5,7 +5,7 @@ use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
 use crate::logs::{LogStream, LogsQuery};
-use crate::request::{Page, Submission, WaitOutcome, WaitSubject, generate_request_key, validate_caller_request_key};
+use crate::request::{Page, Submission, WaitOutcome, caller_request_key, generate_request_key};
 use bytes::Bytes;
 use prost::Message as _;
 use sched_core::call::{Call, ExpectedCallDuration};
@@ -15,6 +15,7 @@ use sched_proto::convert::{failure, status_from_failure, to_wire};
 use sched_proto::limits::{PAGE_ITEMS_MAX, WAIT_MS_MAX};
 use sched_proto::rpc::{PagedRpc, UnaryRpc};
 use sched_proto::v1;
+use sched_proto::v1::wait_request::Subject;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -52,20 +53,7 @@ impl Client {
         I: IntoIterator,
         I::Item: AsRef<str>,
     {
-        Self::with_options(endpoints, Options::default())
-    }
-
-    /// Returns a client with the given deadlines and retries.
-    ///
-    /// # Errors
-    ///
-    /// As [`connect`](Self::connect).
-    pub fn with_options<I>(endpoints: I, options: Options) -> Result<Self, ClientError>
-    where
-        I: IntoIterator,
-        I::Item: AsRef<str>,
-    {
-        Self::builder().endpoints(endpoints).options(options).build()
+        Self::builder().endpoints(endpoints).build()
     }
 
     /// Returns the limits of a call, by its row in the table of calls.
@@ -96,7 +84,7 @@ impl Client {
     }
 
     async fn call_within<R: UnaryRpc>(&self, limits: CallLimits, request: R) -> Result<R::Reply, ClientError> {
-        let request = request.with_request_key(|| to_wire::request_key(&generate_request_key()));
+        let request = request.with_request_key(generate_request_key);
         let reply = self.call_encoded(limits, R::PATH, request.encode_to_vec().into()).await?;
         R::Reply::decode(reply).map_err(|error| self.caller.protocol_error(error.to_string()))
     }
@@ -177,12 +165,8 @@ impl Client {
         key: Option<&str>,
     ) -> Result<v1::RunReply, ClientError> {
         validate::validate_trigger_params(params)?;
-        let key = match key {
-            Some(key) => validate_caller_request_key("default", key)?,
-            None => generate_request_key(),
-        };
         let request = v1::TriggerRequest {
-            request: Some(to_wire::request_key(&key)),
+            request: Some(caller_request_key("default", key)?),
             task: Some(to_wire::task_ref(task)),
             params: to_wire::trigger_params(params),
         };
@@ -259,23 +243,23 @@ impl Client {
 
     /// Waits until a task has ended, or until `timeout` has passed.
     pub async fn wait_task(&self, task: &TaskRef, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
-        self.wait(WaitSubject::Task(task.clone()), timeout).await
+        self.wait(Subject::Task(to_wire::task_ref(task)), timeout).await
     }
 
     /// Waits until a run has ended, or until `timeout` has passed.
     pub async fn wait_run(&self, run: RunId, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
-        self.wait(WaitSubject::Run(run), timeout).await
+        self.wait(Subject::Run(to_wire::run_id(run)), timeout).await
     }
 
     /// Polls repeatedly. The node limits each poll, and the call's deadline counts from the end of the poll.
-    async fn wait(&self, subject: WaitSubject, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
+    async fn wait(&self, subject: Subject, timeout: Option<Duration>) -> Result<WaitOutcome, ClientError> {
         let until = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
             let left = until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
             let poll = left.min(Duration::from_millis(WAIT_MS_MAX));
             let limits = CallLimits { poll, ..self.limits(Call::Wait) };
             let request = v1::WaitRequest {
-                subject: Some(subject.to_wire()),
+                subject: Some(subject.clone()),
                 // Bounded by `WAIT_MS_MAX`; rounded up, so that the last poll does not end early and spin.
                 timeout_ms: poll.as_micros().div_ceil(1000) as u64,
             };

@@ -1,9 +1,7 @@
 //! The address of a node, and the connection to it.
 
 use crate::error::ClientError;
-use sched_proto::limits::MESSAGE_BYTES_MAX;
 use sched_proto::rpc::Stub;
-use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_trust::{Credentials, Token, TrustAnchor};
 use std::fmt;
 use std::time::Duration;
@@ -116,13 +114,6 @@ impl Connection {
     /// Returns the connection itself, for requests to the dashboard.
     pub(crate) fn service(&self) -> Service {
         self.service.clone()
-    }
-
-    /// Returns a client of the service `Scheduler`.
-    pub(crate) fn scheduler_client(&self) -> SchedulerClient<Service> {
-        SchedulerClient::new(self.service.clone())
-            .max_decoding_message_size(MESSAGE_BYTES_MAX)
-            .max_encoding_message_size(MESSAGE_BYTES_MAX)
     }
 
     /// Returns a stub for any call with one request.

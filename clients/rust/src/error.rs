@@ -3,7 +3,6 @@
 use sched_core::Rejection;
 use sched_proto::v1::{Failure, FailureKind};
 use sched_trust::{CredentialsError, TrustError, UntrustedServerError};
-use std::fmt;
 use std::time::Duration;
 
 /// Why a call did not succeed.
@@ -32,10 +31,10 @@ pub enum ClientError {
         reason: UntrustedServerError,
     },
     /// The cluster answered: no.
-    #[error("{}", RefusalMessage(.0))]
+    #[error("{}", rejection_message(.0))]
     Refused(Failure),
     /// No node gave an answer in time.
-    #[error("{}", UnreachableMessage(self))]
+    #[error("{}", unreachable_message(.waited, .said, .outcome_unknown))]
     Unreachable {
         /// Time spent trying.
         waited: Duration,
@@ -87,20 +86,15 @@ impl From<TrustError> for ClientError {
 }
 
 /// Writes a refusal. Refusals for missing rights say what is missing, but few say what to do.
-struct RefusalMessage<'a>(&'a Failure);
-
-impl fmt::Display for RefusalMessage<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let message = &self.0.message;
-        f.write_str(message)?;
-        if self.0.kind() == FailureKind::Denied && !message.contains([';', '`']) {
-            f.write_str("; an admin of the cluster can allow it")?;
-            if message.starts_with("the namespace does not allow") {
-                f.write_str(" with `schedcli namespace set`")?;
-            }
+fn rejection_message(failure: &Failure) -> String {
+    let mut message = failure.message.clone();
+    if failure.kind() == FailureKind::Denied && !message.contains([';', '`']) {
+        message += "; an admin of the cluster can allow it";
+        if message.starts_with("the namespace does not allow") {
+            message += " with `schedcli namespace set`";
         }
-        Ok(())
     }
+    message
 }
 
 /// The last answer of one node.
@@ -113,22 +107,15 @@ pub struct NodeError {
 }
 
 /// Writes an [`ClientError::Unreachable`]: one line per node.
-struct UnreachableMessage<'a>(&'a ClientError);
-
-impl fmt::Display for UnreachableMessage<'_> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let ClientError::Unreachable { waited, said, outcome_unknown } = self.0 else {
-            return Ok(());
-        };
-        write!(f, "no answer from the cluster within {:.1} s", waited.as_secs_f64())?;
-        for NodeError { endpoint, what } in said {
-            write!(f, "\n  {endpoint}: {what}")?;
-        }
-        if *outcome_unknown {
-            f.write_str("\nwhether it was carried out is not known: look before you repeat it")?;
-        }
-        Ok(())
+fn unreachable_message(waited: &Duration, said: &[NodeError], outcome_unknown: &bool) -> String {
+    let mut message = format!("no answer from the cluster within {:.1} s", waited.as_secs_f64());
+    for NodeError { endpoint, what } in said {
+        message += &format!("\n  {endpoint}: {what}");
     }
+    if *outcome_unknown {
+        message += "\nwhether it was carried out is not known: look before you repeat it";
+    }
+    message
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ impl LogStream {
         };
         let reader = Reader { caller, request, open: None, breaks: 0, done: false };
         let chunks = futures::stream::unfold(reader, |mut reader| async move {
-            let chunk = reader.next_chunk().await?;
+            let chunk = reader.next_chunk().await.transpose()?;
             reader.done |= chunk.is_err();
             Some((chunk, reader))
         });
@@ -87,22 +87,17 @@ impl LogStream {
 }
 
 impl Reader {
-    async fn next_chunk(&mut self) -> Option<Result<v1::LogsChunk, ClientError>> {
+    async fn next_chunk(&mut self) -> Result<Option<v1::LogsChunk>, ClientError> {
         while !self.done {
             let stream = match self.open.take() {
                 Some(stream) => stream,
-                None => match self.connect().await {
-                    Ok(stream) => stream,
-                    Err(error) => return Some(Err(error)),
-                },
+                None => self.connect().await?,
             };
-            match self.read(stream).await {
-                Ok(Some(chunk)) => return Some(Ok(chunk)),
-                Ok(None) => {}
-                Err(error) => return Some(Err(error)),
+            if let Some(chunk) = self.read(stream).await? {
+                return Ok(Some(chunk));
             }
         }
-        None
+        Ok(None)
     }
 
     async fn connect(&mut self) -> Result<Streaming<v1::LogsChunk>, ClientError> {
@@ -117,10 +112,7 @@ impl Reader {
             tokio::time::sleep(self.caller.backoff(self.breaks)).await;
         }
         let request = self.request;
-        let send = |node: &Connection| {
-            let mut node = node.scheduler_client();
-            async move { node.logs(request).await }
-        };
+        let send = |node: &Connection| node.stub().stream(tonic::Request::new(request));
         self.caller.call(limits, send).await
     }
 

@@ -1,7 +1,7 @@
 //! Arguments of calls.
 
 use rand::Rng as _;
-use sched_core::ids::{RequestKey, RunId, TaskRef};
+use sched_core::ids::{RequestKey, TaskRef};
 use sched_core::limits::REQUEST_TTL_MS;
 use sched_core::schedule::Schedule;
 use sched_core::task::{Policy, TaskSpec};
@@ -46,12 +46,8 @@ impl Submission {
     /// Checks it and makes the message, with its request key.
     pub(crate) fn to_wire(&self) -> Result<v1::SubmitRequest, ClientError> {
         validate::validate_task_spec(&self.spec, &Policy::default())?;
-        let request = match &self.key {
-            Some(key) => validate_caller_request_key(&self.spec.namespace, key)?,
-            None => generate_request_key(),
-        };
         Ok(v1::SubmitRequest {
-            request: Some(to_wire::request_key(&request)),
+            request: Some(caller_request_key(&self.spec.namespace, self.key.as_deref())?),
             task: Some(to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)),
             late_ok: self.late_ok,
             document: None,
@@ -85,20 +81,6 @@ pub struct Update {
     pub starts_when_accepted: bool,
 }
 
-impl Update {
-    /// Checks it and makes the message, without a request key.
-    pub(crate) fn to_wire(&self) -> Result<v1::UpdateRequest, ClientError> {
-        validate::validate_task_spec(&self.spec, &Policy::default())?;
-        Ok(v1::UpdateRequest {
-            request: None,
-            task: Some(to_wire::task_ref(&self.task)),
-            generation: self.generation,
-            spec: Some(to_wire::task_spec_for_submit(&self.spec, self.starts_when_accepted)),
-            late_ok: self.late_ok,
-        })
-    }
-}
-
 /// A part of a list.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Page {
@@ -119,29 +101,17 @@ pub struct WaitOutcome {
     pub run: Option<v1::Run>,
 }
 
-/// The task or run to wait for.
-#[derive(Clone, PartialEq, Debug)]
-pub(crate) enum WaitSubject {
-    Task(TaskRef),
-    Run(RunId),
-}
-
-impl WaitSubject {
-    pub(crate) fn to_wire(&self) -> v1::wait_request::Subject {
-        match self {
-            WaitSubject::Task(task) => v1::wait_request::Subject::Task(to_wire::task_ref(task)),
-            WaitSubject::Run(run) => v1::wait_request::Subject::Run(to_wire::run_id(*run)),
-        }
-    }
-}
-
 /// Returns a key for one call and its retries. The lifetime also covers a client's clock that is minutes off.
-pub(crate) fn generate_request_key() -> RequestKey {
-    RequestKey::Client { expires_at: clock::wall_time().plus_millis(REQUEST_TTL_MS), nonce: rand::rng().random() }
+pub(crate) fn generate_request_key() -> v1::RequestKey {
+    to_wire::request_key(&RequestKey::Client {
+        expires_at: clock::wall_time().plus_millis(REQUEST_TTL_MS),
+        nonce: rand::rng().random(),
+    })
 }
 
-/// Returns the key that a caller gave, checked.
-pub(crate) fn validate_caller_request_key(namespace: &str, key: &str) -> Result<RequestKey, ClientError> {
+/// Checks and returns the key that a caller gave. Without one, it generates a key.
+pub(crate) fn caller_request_key(namespace: &str, key: Option<&str>) -> Result<v1::RequestKey, ClientError> {
+    let Some(key) = key else { return Ok(generate_request_key()) };
     validate::validate_name("request id", key)?;
-    Ok(RequestKey::Caller { namespace: namespace.to_owned(), key: key.to_owned() })
+    Ok(to_wire::request_key(&RequestKey::Caller { namespace: namespace.to_owned(), key: key.to_owned() }))
 }

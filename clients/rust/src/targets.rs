@@ -60,10 +60,6 @@ impl KnownNode {
         *self.suspect_until.lock() = Some(Instant::now() + UNREACHABLE_NODE_PENALTY_DURATION);
     }
 
-    fn mark_reachable(&self) {
-        *self.suspect_until.lock() = None;
-    }
-
     fn was_recently_unreachable(&self) -> bool {
         self.suspect_until.lock().is_some_and(|until| Instant::now() < until)
     }
@@ -141,7 +137,7 @@ impl KnownNodes {
 
     /// Notes that a node answered.
     pub(crate) fn record_success(&self, target: &KnownNode) {
-        target.mark_reachable();
+        *target.suspect_until.lock() = None;
         if let Some(at) = self.given.iter().position(|given| given.address == target.address) {
             self.known.lock().first = at;
         }

@@ -79,6 +79,7 @@ use link::GrpcDialer;
 use sched_core::limits::{LABELS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX};
 use sched_core::{Rejection, validate};
 use sched_engine::{Engine, Event, Identity, RecoveredState};
+use sched_proto::limits::check_count;
 use sched_trust::Credentials;
 use std::collections::{BTreeMap, BTreeSet};
 use std::future::{Future, pending};
@@ -227,13 +228,13 @@ impl Worker {
         F::Output: IntoHandlerResult,
     {
         let (given, credentials) = (self.endpoints.clone(), self.credentials.clone());
-        let times = (self.grace, self.patience);
+        let (grace, patience) = (self.grace, self.patience);
         let identity = self.into_identity()?;
         let credentials = builder::resolve_credentials(credentials)?;
         let addresses = endpoint::resolve_addresses(given.as_deref(), &credentials)?;
         let endpoints = addresses.into_iter().map(|address| address.authority).collect();
         let handler: Handler = Arc::new(move |job| handler(job).map(IntoHandlerResult::into_handler_result).boxed());
-        let mut handlers = HandlerHost::new(handler, identity.queues.clone(), times, leave.boxed());
+        let mut handlers = HandlerHost::new(handler, identity.queues.clone(), grace, patience, leave.boxed());
         let clock = WorkerClock::system();
         let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::empty(), clock.time_since_boot());
         engine.handle(Event::Nodes(endpoints), clock.time_since_boot());
@@ -242,26 +243,19 @@ impl Worker {
     }
 
     fn into_identity(self) -> Result<Identity, ClientError> {
-        let invalid = |field: &str, problem: String| Rejection::Invalid { field: field.to_owned(), problem };
         for queue in &self.queues {
             validate::validate_name("queue", queue)?;
         }
-        if self.queues.len() > WORKER_QUEUES_MAX {
-            let problem = format!("{} given, at most {WORKER_QUEUES_MAX}", self.queues.len());
-            return Err(invalid("queues", problem).into());
-        }
+        check_count("queues", self.queues.len(), WORKER_QUEUES_MAX)?;
         if !(1..=WORKER_SLOTS_MAX).contains(&self.slots) {
             let problem = format!("{}; expected 1 to {WORKER_SLOTS_MAX}", self.slots);
-            return Err(invalid("slots", problem).into());
+            return Err(Rejection::invalid("slots", problem).into());
         }
         if self.prefetch > WORKER_PREFETCH_MAX {
             let problem = format!("{}; expected 0 to {WORKER_PREFETCH_MAX}", self.prefetch);
-            return Err(invalid("prefetch", problem).into());
+            return Err(Rejection::invalid("prefetch", problem).into());
         }
-        if self.labels.len() > LABELS_MAX {
-            let problem = format!("{} given, at most {LABELS_MAX}", self.labels.len());
-            return Err(invalid("labels", problem).into());
-        }
+        check_count("labels", self.labels.len(), LABELS_MAX)?;
         for (label, value) in &self.labels {
             validate::validate_name("labels", label)?;
             validate::validate_text("labels", value)?;

@@ -2,7 +2,9 @@
 
 use super::Client;
 use crate::error::ClientError;
-use crate::request::{Update, generate_request_key, validate_caller_request_key};
+use crate::request::{Update, caller_request_key};
+use sched_core::task::Policy;
+use sched_core::validate;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
@@ -14,11 +16,15 @@ impl Client {
     /// When it is not acceptable (found here or by the cluster), there is no such task, it has ended, it is at another generation, or
     /// no node responds.
     pub async fn update(&self, update: Update, key: Option<&str>) -> Result<v1::TaskReply, ClientError> {
-        let key = match key {
-            Some(key) => validate_caller_request_key(&update.spec.namespace, key)?,
-            None => generate_request_key(),
+        let key = caller_request_key(&update.spec.namespace, key)?;
+        validate::validate_task_spec(&update.spec, &Policy::default())?;
+        let request = v1::UpdateRequest {
+            request: Some(key),
+            task: Some(to_wire::task_ref(&update.task)),
+            generation: update.generation,
+            spec: Some(to_wire::task_spec_for_submit(&update.spec, update.starts_when_accepted)),
+            late_ok: update.late_ok,
         };
-        let request = v1::UpdateRequest { request: Some(to_wire::request_key(&key)), ..update.to_wire()? };
         self.call(request).await
     }
 

@@ -114,14 +114,12 @@ async fn wait_for_limit(said: &AttemptOutput, limits: HandlerTimeLimits) -> Stop
 
 /// Combines the handler's answer with the cause of the stop request.
 fn decide_verdict(answer: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
-    let failure = |reason: String| (Verdict::Failure { reason }, Vec::new());
-    match answer {
-        Some(HandlerResult::Done(result)) => (Verdict::Success, storable_result(result)),
-        Some(HandlerResult::Failed(reason)) => failure(reason),
-        Some(HandlerResult::GiveUp(reason)) => (Verdict::GiveUp { reason }, Vec::new()),
+    let verdict = match answer {
+        Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result)),
+        Some(HandlerResult::Failed(reason)) => Verdict::Failure { reason },
+        Some(HandlerResult::GiveUp(reason)) => Verdict::GiveUp { reason },
         Some(HandlerResult::Snooze { delay, reason }) => {
-            let delay_ms = u64::try_from(delay.as_millis()).unwrap_or(u64::MAX);
-            (Verdict::Snooze { delay_ms, reason }, Vec::new())
+            Verdict::Snooze { delay_ms: u64::try_from(delay.as_millis()).unwrap_or(u64::MAX), reason }
         }
         None => {
             let mut verdict = cause.unwrap_or(StopCause::Cancelled).verdict();
@@ -130,9 +128,10 @@ fn decide_verdict(answer: Option<HandlerResult>, cause: Option<StopCause>, left_
             {
                 reason.push_str("; it blocks its thread and was left behind");
             }
-            (verdict, Vec::new())
+            verdict
         }
-    }
+    };
+    (verdict, Vec::new())
 }
 
 fn panic_message(panic: &(dyn Any + Send)) -> &str {

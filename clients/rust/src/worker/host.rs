@@ -24,8 +24,8 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 /// Outputs of ended attempts that are kept for readers.
 const OUTPUTS_KEPT_MAX: usize = 64;
 
-/// A handler that runs.
-struct RunningAttempt {
+/// An attempt whose handler runs, or has ended recently.
+struct StartedAttempt {
     run: RunId,
     attempt: u32,
     stopper: StopRequester,
@@ -43,8 +43,8 @@ pub(super) struct HandlerHost {
     is_leaving: bool,
     journal: MemoryJournal,
     tasks: JoinSet<(AttemptToken, RunResult)>,
-    running: BTreeMap<AttemptToken, RunningAttempt>,
-    ended: VecDeque<(RunId, u32, Arc<AttemptOutput>)>,
+    running: BTreeMap<AttemptToken, StartedAttempt>,
+    ended: VecDeque<StartedAttempt>,
     heard: Arc<PendingProgress>,
     progress_at: Instant,
     progress_due: bool,
@@ -54,7 +54,8 @@ impl HandlerHost {
     pub(super) fn new(
         handler: Handler,
         queues: BTreeSet<String>,
-        (grace, patience): (Duration, Duration),
+        grace: Duration,
+        patience: Duration,
         leave: BoxFuture<'static, ()>,
     ) -> Self {
         Self {
@@ -99,56 +100,33 @@ impl HandlerHost {
     }
 
     fn spawn_handler(&mut self, job: wire::Job) {
-        let Action::Worker(action) = job.action else { return };
+        let Action::Worker(action) = job.action.clone() else { return };
+        let token = job.token;
         let stopper = StopRequester::new();
         let said = Arc::new(AttemptOutput::new(job.token, self.heard.clone()));
         let running =
-            RunningAttempt { run: job.run, attempt: job.attempt_number, stopper: stopper.clone(), said: said.clone() };
+            StartedAttempt { run: job.run, attempt: job.attempt_number, stopper: stopper.clone(), said: said.clone() };
         self.running.insert(job.token, running);
         let limits = HandlerTimeLimits {
             time: job.time_limit,
             progress: action.progress_timeout_ms.map(Duration::from_millis),
             grace: self.grace,
         };
-        let facts = JobInfo {
-            queue: action.queue,
-            payload: action.payload,
-            run: job.run,
-            token: job.token,
-            attempt: job.attempt_number,
-            namespace: job.namespace,
-            task_name: job.task_name,
-            scheduled_at: job.scheduled_at,
-            deadline: job.time_limit.and_then(|limit| Instant::now().checked_add(limit)),
-            progress_timeout: limits.progress,
-            params: job.params,
-            inputs: job.inputs,
-            follows: job.follows,
-            trace: job.trace,
-        };
+        let deadline = job.time_limit.and_then(|limit| Instant::now().checked_add(limit));
+        let facts = JobInfo { job, action, deadline };
         let handed = Job { facts: Arc::new(facts), stop: stopper.signal(), said };
         let done = attempt::run(self.handler.clone(), handed, stopper, limits);
-        self.tasks.spawn(done.map(move |result| (job.token, result)));
+        self.tasks.spawn(done.map(move |result| (token, result)));
     }
 
     fn finish_attempt(&mut self, token: AttemptToken, result: RunResult) -> Event {
-        if let Some(RunningAttempt { run, attempt, said, .. }) = self.running.remove(&token) {
-            self.ended.push_back((run, attempt, said));
+        if let Some(attempt) = self.running.remove(&token) {
+            self.ended.push_back(attempt);
             if self.ended.len() > OUTPUTS_KEPT_MAX {
                 self.ended.pop_front();
             }
         }
         Event::Ended(token, result)
-    }
-
-    /// Returns the output of an attempt of a run, 0 for the newest, and the attempt's number.
-    fn output(&self, run: RunId, attempt: u32) -> Option<(Arc<AttemptOutput>, u32)> {
-        let running = self.running.values().map(|live| (live.run, live.attempt, &live.said));
-        let ended = self.ended.iter().map(|(run, attempt, said)| (*run, *attempt, said));
-        let fits = |of: RunId, number: u32| of == run && (attempt == 0 || number == attempt);
-        let all = running.chain(ended).filter(|(of, number, _)| fits(*of, *number));
-        let (_, number, said) = all.max_by_key(|(_, number, _)| *number)?;
-        Some((said.clone(), number))
     }
 }
 
@@ -193,8 +171,11 @@ impl WorkerHost for HandlerHost {
             Ok(run) => run,
             Err(e) => return ready(output_error_chunk(&request, pb::OutputStatus::Failed, e.to_string())).boxed(),
         };
-        match self.output(run, request.attempt_number) {
-            Some((said, attempt)) => said.read(request, attempt).boxed(),
+        // Attempt number 0 asks for the newest attempt.
+        let is_wanted =
+            |known: &&StartedAttempt| known.run == run && [0, known.attempt].contains(&request.attempt_number);
+        match self.running.values().chain(&self.ended).filter(is_wanted).max_by_key(|known| known.attempt) {
+            Some(found) => found.said.clone().read(request, found.attempt).boxed(),
             None => ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed(),
         }
     }

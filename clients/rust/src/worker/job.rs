@@ -3,10 +3,11 @@
 use super::output::OutputBuffer;
 use super::stop::{StopCause, StopSignal, StopUrgency};
 use bytes::Bytes;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::limits::OUTPUT_TAIL_BYTES_MAX;
 use sched_core::trace::TraceContext;
 use sched_core::{AttemptToken, RunId, Timestamp};
+use sched_proto::action::WorkerAction;
 use sched_proto::worker as pb;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -34,31 +35,20 @@ pub struct Job {
 /// Data that does not change while it runs.
 #[derive(Debug)]
 pub(super) struct JobInfo {
-    pub(super) queue: String,
-    pub(super) payload: Bytes,
-    pub(super) run: RunId,
-    pub(super) token: AttemptToken,
-    pub(super) attempt: u32,
-    pub(super) namespace: String,
-    pub(super) task_name: Option<String>,
-    pub(super) scheduled_at: Timestamp,
+    pub(super) job: sched_proto::convert::worker::Job,
+    pub(super) action: WorkerAction,
     pub(super) deadline: Option<Instant>,
-    pub(super) progress_timeout: Option<Duration>,
-    pub(super) params: Vec<(String, String)>,
-    pub(super) inputs: BTreeMap<String, Bytes>,
-    pub(super) follows: Option<RunId>,
-    pub(super) trace: Option<TraceContext>,
 }
 
 impl Job {
     /// Returns the queue it came from.
     pub fn queue(&self) -> &str {
-        &self.facts.queue
+        &self.facts.action.queue
     }
 
     /// Returns the payload as it was submitted; empty when there was none.
     pub fn payload(&self) -> &[u8] {
-        &self.facts.payload
+        &self.facts.action.payload
     }
 
     /// Reads the payload as JSON; none stands for `null`.
@@ -75,33 +65,33 @@ impl Job {
 
     /// Returns the run: the same for all attempts, so that it serves as a key against doing the same work twice.
     pub fn run_id(&self) -> RunId {
-        self.facts.run
+        self.facts.job.run
     }
 
     /// Returns which attempt of the run this is, from 1.
     pub fn attempt(&self) -> u32 {
-        self.facts.attempt
+        self.facts.job.attempt_number
     }
 
     /// Returns the attempt's token. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest token it has
     /// seen can refuse requests of attempts that were given up.
     pub fn token(&self) -> AttemptToken {
-        self.facts.token
+        self.facts.job.token
     }
 
     /// Returns the task's namespace.
     pub fn namespace(&self) -> &str {
-        &self.facts.namespace
+        &self.facts.job.namespace
     }
 
     /// Returns the task's name, if it has one.
     pub fn task_name(&self) -> Option<&str> {
-        self.facts.task_name.as_deref()
+        self.facts.job.task_name.as_deref()
     }
 
     /// Returns the run's scheduled time, however late it started.
     pub fn scheduled_at(&self) -> Timestamp {
-        self.facts.scheduled_at
+        self.facts.job.scheduled_at
     }
 
     /// Returns when the task's time limit is over, if it has one: then the handler is asked to stop, and dropped after the worker's grace.
@@ -112,27 +102,27 @@ impl Job {
     /// Returns the longest time without [`progress`](Self::report_progress), if the task sets one. After it, the handler is asked to stop, and
     /// dropped after the worker's grace. Log lines do not count as progress.
     pub fn progress_timeout(&self) -> Option<Duration> {
-        self.facts.progress_timeout
+        self.facts.action.progress_timeout_ms.map(Duration::from_millis)
     }
 
     /// Returns the parameters of a manual trigger, or of the run that it follows.
     pub fn params(&self) -> &[(String, String)] {
-        &self.facts.params
+        &self.facts.job.params
     }
 
     /// Returns the results of the runs that it follows or needs, by task name.
     pub fn inputs(&self) -> &BTreeMap<String, Bytes> {
-        &self.facts.inputs
+        &self.facts.job.inputs
     }
 
     /// Returns the run that it follows, if its task runs after each run of others.
     pub fn follows(&self) -> Option<RunId> {
-        self.facts.follows
+        self.facts.job.follows
     }
 
     /// Returns the trace to which the attempt belongs. Its text is the value of the header `traceparent`, for the handler's own spans and calls.
     pub fn trace(&self) -> Option<TraceContext> {
-        self.facts.trace
+        self.facts.job.trace
     }
 
     /// Reports progress: `schedcli get` and `schedcli runs` show the newest, `schedcli logs` all.
@@ -237,19 +227,15 @@ pub(super) struct PendingProgress {
 }
 
 impl PendingProgress {
-    fn tokens(&self) -> MutexGuard<'_, BTreeSet<AttemptToken>> {
-        self.tokens.lock()
-    }
-
     /// Adds an attempt.
     pub(super) fn insert(&self, token: AttemptToken) {
-        self.tokens().insert(token);
+        self.tokens.lock().insert(token);
         self.any.notify_one();
     }
 
     /// Waits until there are any, and until this time. Cancel-safe.
     pub(super) async fn wait(&self, until: Instant) {
-        while self.tokens().is_empty() {
+        while self.tokens.lock().is_empty() {
             self.any.notified().await;
         }
         sleep_until(until).await;
@@ -257,7 +243,7 @@ impl PendingProgress {
 
     /// Takes them.
     pub(super) fn take(&self) -> BTreeSet<AttemptToken> {
-        std::mem::take(&mut *self.tokens())
+        std::mem::take(&mut *self.tokens.lock())
     }
 }
 
@@ -293,15 +279,10 @@ impl AttemptOutput {
         }
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, AttemptOutputState> {
-        // The data stays consistent if a handler panics: each change is one assignment.
-        self.inner.lock()
-    }
-
     fn report_progress(&self, percent: Option<u32>, message: String) {
         let percent = percent.map(|percent| percent.min(100));
         {
-            let mut inner = self.lock_state();
+            let mut inner = self.inner.lock();
             let line = match (percent, message.as_str()) {
                 (None, message) => message.to_owned(),
                 (Some(percent), "") => format!("{percent} %"),
@@ -316,24 +297,24 @@ impl AttemptOutput {
     }
 
     fn log(&self, line: &str) {
-        self.lock_state().output.push_line(line);
+        self.inner.lock().output.push_line(line);
         self.written.notify_waiters();
     }
 
     /// Returns the newest progress.
     pub(super) fn latest_progress(&self) -> Option<(Option<u32>, String)> {
-        self.lock_state().progress.clone()
+        self.inner.lock().progress.clone()
     }
 
     /// Returns the time of the last progress report; before the first one, the start of the attempt.
     pub(super) fn last_progress_at(&self) -> Instant {
-        self.lock_state().progressed_at
+        self.inner.lock().progressed_at
     }
 
     /// Ends the output, and returns the part that is kept with the run.
     pub(super) fn finish(&self) -> Vec<u8> {
         let tail = {
-            let output = &mut self.lock_state().output;
+            let output = &mut self.inner.lock().output;
             output.end();
             output.tail(OUTPUT_TAIL_BYTES_MAX).to_vec()
         };
@@ -352,7 +333,7 @@ impl AttemptOutput {
         loop {
             // Before looking, so that nothing is missed.
             written.as_mut().enable();
-            let piece = self.lock_state().output.read(request.offset, limit);
+            let piece = self.inner.lock().output.read(request.offset, limit);
             if !piece.data.is_empty() || piece.end || timeout_at(until, written.as_mut()).await.is_err() {
                 return pb::OutputChunk {
                     request: request.request,

@@ -8,7 +8,7 @@ use crate::endpoint::{BearerInterceptor, Service};
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
 use futures::{FutureExt, StreamExt};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::text::format_error_chain;
 use sched_proto::metadata::WORKER_RELAY_KEY;
 use sched_proto::worker as pb;
@@ -88,13 +88,9 @@ impl GrpcDialer {
         Self { credentials: credentials.into(), known: Arc::default() }
     }
 
-    fn state(&self) -> MutexGuard<'_, DialState> {
-        self.known.lock()
-    }
-
     /// Logs a failure, and returns its reason. The worker keeps dialling, so a repetition is not logged.
     fn record_failure(&self, address: &str, what: &str, reason: String) -> String {
-        let mut known = self.state();
+        let mut known = self.known.lock();
         known.hint.take_if(|(_, via)| via == address);
         let failures = &mut known.failures;
         if failures.len() >= ADDRESSES_MAX {
@@ -109,7 +105,7 @@ impl GrpcDialer {
     /// Connects to an address or, if it is a named leader that cannot be reached, to the node that named it.
     async fn connect_or_relay(self, address: String) -> Result<GrpcConnection, String> {
         let (via, is_silent) = {
-            let mut known = self.state();
+            let mut known = self.known.lock();
             known.silent.retain(|_, until| Instant::now() < *until);
             let hint = known.hint.clone().filter(|(leader, via)| *leader == address && *via != address);
             (hint.map(|(_, via)| via), known.silent.contains_key(&address))
@@ -123,7 +119,7 @@ impl GrpcDialer {
                 return Ok(connected);
             }
             // An address that fails at once costs nothing, and may be that of a leader that has just died.
-            let silent = &mut self.state().silent;
+            let silent = &mut self.known.lock().silent;
             if began.elapsed() >= LEADER_HINT_CONNECT_TIMEOUT && silent.len() < ADDRESSES_MAX {
                 silent.insert(address.clone(), began + UNREACHABLE_LEADER_BACKOFF);
             }
@@ -164,10 +160,10 @@ impl GrpcDialer {
     /// Notes a message that came from an address.
     fn observe_message(&self, address: &str, message: &pb::ToWorker) {
         if message.welcome.is_some() {
-            self.state().failures.clear();
+            self.known.lock().failures.clear();
         }
         if let Some(redirect) = &message.redirect {
-            self.state().hint = Some((redirect.leader.clone(), address.to_owned()));
+            self.known.lock().hint = Some((redirect.leader.clone(), address.to_owned()));
         }
     }
 }
@@ -219,7 +215,7 @@ impl Connection for GrpcConnection {
             };
             // The node may pass on too many streams already, so the leader gets another try.
             if is_relayed {
-                dialler.state().silent.clear();
+                dialler.known.lock().silent.clear();
             }
             Err(dialler.record_failure(&address, what, reason))
         }

@@ -29,8 +29,8 @@ pub(super) struct OutputSlice {
 impl OutputBuffer {
     /// Adds a line, and its end.
     pub(super) fn push_line(&mut self, line: &str) {
-        let end = (0..=line.len().min(LINE_BYTES_MAX)).rev().find(|end| line.is_char_boundary(*end));
-        self.kept.extend_from_slice(line[..end.unwrap_or(0)].trim_end().as_bytes());
+        let end = line.floor_char_boundary(LINE_BYTES_MAX);
+        self.kept.extend_from_slice(line[..end].trim_end().as_bytes());
         self.kept.push(b'\n');
         // Half is dropped at once, so that a line costs a move of it only rarely.
         if self.kept.len() > KEPT_BYTES_MAX {

@@ -12,19 +12,13 @@ struct StopRequest {
 }
 
 /// The end that gives the order. Clones give it to the same attempt.
-#[derive(Clone, Debug)]
+#[derive(Clone, Default, Debug)]
 pub struct StopRequester(watch::Sender<StopRequest>);
-
-impl Default for StopRequester {
-    fn default() -> Self {
-        Self::new()
-    }
-}
 
 impl StopRequester {
     /// Returns a stopper whose attempt continues.
     pub fn new() -> Self {
-        Self(watch::Sender::new(StopRequest::default()))
+        Self::default()
     }
 
     /// Returns the end that obeys.
