@@ -13,7 +13,7 @@ pub(crate) mod sso;
 pub(crate) use definitions::{ConfigVerb, DeleteHistory, RevisionsArgs, UpdateTaskArgs};
 pub(crate) use import::{Import, ImportArgs, ImportVerb, KubernetesJobRunMode, SourceSystem};
 pub(crate) use lists::{Export, ListTasksArgs, TaskStateArg};
-pub(crate) use members::{Backup, ClusterVerb, ReplaceNodeArgs};
+pub(crate) use members::{Backup, ClusterVerb};
 pub(crate) use runs::{Backfill, Cancel, LedgerArgs, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs};
 
 use crate::flags::{
@@ -82,8 +82,22 @@ pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Resu
         Token(verb) => matches!(verb, access::TokenVerb::Create(_)),
         Sso(verb) => matches!(verb, sso::SsoVerb::Allow(_)),
         Import(import) => import.verb.is_none(),
-        Status | Ui(_) | Channel(_) | Config(_) | Login(_) | Context(_) | Namespace(_) | Audit(_) | Check
-        | Workers(_) | Cluster(_) | Shutdown(_) | Start | Show(_) | ClearSpool(_) | Completions(_) => false,
+        Status
+        | Ui(_)
+        | Channel(_)
+        | Config(_)
+        | Login(_)
+        | Context(_)
+        | Namespace(_)
+        | Audit(_)
+        | Check
+        | Workers { .. }
+        | Cluster(_)
+        | Shutdown { .. }
+        | Start
+        | Show(_)
+        | ClearSpool { .. }
+        | Completions { .. } => false,
         _ => true,
     };
     if has_effect || matches.value_source("namespace") != Some(clap::parser::ValueSource::CommandLine) {
@@ -233,9 +247,18 @@ pub(crate) enum Verb {
     /// Wait until a task or a run has ended
     Wait(WaitArgs),
     /// List the queues; retry or dismiss their failed jobs
-    Queues(queues::QueuesArgs),
+    #[command(after_help = "Examples:\n  schedcli queues\n  schedcli queues retry shop")]
+    Queues {
+        #[command(subcommand)]
+        what: Option<queues::QueuesVerb>,
+    },
     /// Close problems by hand; each opens again with its next cause
-    Dismiss(alerts::Dismiss),
+    #[command(after_help = "Example:\n  schedcli dismiss failing:12")]
+    Dismiss {
+        /// The problems, by the ids that `schedcli status` shows
+        #[arg(value_name = "PROBLEM", required = true)]
+        ids: Vec<String>,
+    },
     /// Set the outcome of LOST runs, which their workers have not reported
     Resolve(ResolveLostRunArgs),
     /// Run the occurrences of a past time range
@@ -279,22 +302,42 @@ pub(crate) enum Verb {
     #[command(after_help = "Exits with 1 when there is a problem. Future problems are only warnings.")]
     Check,
     /// List the workers; drain, undrain and forget them
-    Workers(WorkersArgs),
+    #[command(
+        after_help = "Examples:\n  schedcli workers\n  schedcli workers drain build-7 --note 'new disk'\n  schedcli workers undrain build-7"
+    )]
+    Workers {
+        #[command(subcommand)]
+        what: Option<WorkersVerb>,
+    },
     /// Manage nodes, backups, upgrades and the cluster key
     #[command(subcommand, after_help = members::HELP)]
     Cluster(ClusterVerb),
     /// Start no tasks until `start`; the nodes keep running
-    Shutdown(Shutdown),
+    #[command(after_help = "Example:\n  schedcli shutdown --message 'moving house until 14:00'")]
+    Shutdown {
+        /// Free text, shown by `schedcli status`
+        #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
+        message: String,
+    },
     /// Start the scheduler again
     Start,
     /// Show the spool: operations that were accepted during a shutdown
     #[command(subcommand)]
     Show(ShowVerb),
     /// Remove everything from the spool
-    ClearSpool(ClearSpool),
+    #[command(after_help = "Example:\n  schedcli clear-spool --yes")]
+    ClearSpool {
+        /// Do not ask for confirmation
+        #[arg(long, short)]
+        yes: bool,
+    },
 
     /// Print a completion script for a shell
-    Completions(Completions),
+    #[command(after_help = "Example:\n  schedcli completions bash > /etc/bash_completion.d/schedcli")]
+    Completions {
+        /// The shell
+        shell: clap_complete::Shell,
+    },
 }
 
 #[derive(Args, Debug)]
@@ -312,7 +355,7 @@ pub(crate) enum Verb {
 )]
 pub(crate) struct Enqueue {
     /// Submit the tasks of a YAML or JSON file, - for standard input; an existing task with the same name is updated if it differs
-    #[arg(long, short, value_name = "FILE", conflicts_with = TASK_FLAGS_GROUP)]
+    #[arg(long, short, conflicts_with = TASK_FLAGS_GROUP)]
     pub(crate) file: Option<PathBuf>,
     /// Show what would change and when the task would start, without changing anything
     #[arg(long)]
@@ -440,7 +483,7 @@ pub(crate) struct NextOccurrencesArgs {
     #[arg(long, value_name = "SYSTEM", value_parser = source_system_parser(), requires = "expression", conflicts_with_all = [name::SCHEDULE_CALENDARS, name::SCHEDULE_DST, "explain"])]
     pub(crate) from: Option<String>,
     /// With --from: the expression
-    #[arg(value_name = "EXPRESSION", requires = "from", conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE])]
+    #[arg(requires = "from", conflicts_with_all = [name::SCHEDULE_EVERY, name::SCHEDULE_CRON, name::SCHEDULE_RRULE])]
     pub(crate) expression: Option<String>,
     /// Only occurrences after this instant [default: now]
     #[arg(long, value_name = "T")]
@@ -468,15 +511,6 @@ pub(crate) enum ShowVerb {
     Spool(Paging),
 }
 
-#[derive(Args, Debug)]
-#[command(
-    after_help = "Examples:\n  schedcli workers\n  schedcli workers drain build-7 --note 'new disk'\n  schedcli workers undrain build-7"
-)]
-pub(crate) struct WorkersArgs {
-    #[command(subcommand)]
-    pub(crate) what: Option<WorkersVerb>,
-}
-
 #[derive(Subcommand, Debug)]
 pub(crate) enum WorkersVerb {
     /// Stop assigning runs to a worker, even after it reconnects; its current runs continue
@@ -502,28 +536,9 @@ pub(crate) enum WorkersVerb {
     },
 }
 
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli clear-spool --yes")]
-pub(crate) struct ClearSpool {
-    /// Do not ask for confirmation
-    #[arg(long, short)]
-    pub(crate) yes: bool,
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli shutdown --message 'moving house until 14:00'")]
-pub(crate) struct Shutdown {
-    /// Free text, shown by `schedcli status`
-    #[arg(long, value_name = "S", default_value = "", hide_default_value = true)]
-    pub(crate) message: String,
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli completions bash > /etc/bash_completion.d/schedcli")]
-pub(crate) struct Completions {
-    /// The shell
-    #[arg(value_enum)]
-    pub(crate) shell: clap_complete::Shell,
+/// Returns the word that stands for a value on the command line.
+pub(crate) fn value_name(value: impl ValueEnum) -> String {
+    value.to_possible_value().map(|word| word.get_name().to_owned()).unwrap_or_default()
 }
 
 /// Parses a number that counts from 1.

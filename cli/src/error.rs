@@ -11,24 +11,34 @@ pub(crate) const USAGE: u8 = 2;
 /// No node answered.
 pub(crate) const UNREACHABLE: u8 = 3;
 /// No such task or run.
-pub(crate) const NOT_FOUND: u8 = 4;
+const NOT_FOUND: u8 = 4;
 
 /// Why a command did not succeed.
-#[derive(Debug)]
+#[derive(Debug, thiserror::Error)]
 pub(crate) enum CliError {
     /// Wrong usage.
+    #[error("{0}")]
     Usage(String),
     /// A call failed.
+    #[error("{0}")]
     Client(Box<ClientError>),
     /// A call for one of several things failed.
+    #[error("{0}: {1}")]
     About(String, Box<ClientError>),
     /// A call failed; with advice for the user.
+    #[error("{0}\n{1}")]
     Advised(Box<ClientError>, &'static str),
     /// The command failed, and its messages are already printed.
+    #[error("")]
     AlreadyReported(u8),
     /// The data could not be written.
-    Output(io::Error),
+    #[error("standard output: {0}")]
+    Output(#[from] io::Error),
+    /// No task or run matches the arguments.
+    #[error("{0}")]
+    NotFound(String),
     /// A check, or a step on this machine, has failed.
+    #[error("{0}")]
     Failed(String),
 }
 
@@ -38,13 +48,22 @@ impl CliError {
         CliError::Usage(problem.to_string())
     }
 
+    /// Returns a conversion of an error into wrong usage of `subject`, which is a flag or a file.
+    pub(crate) fn usage_of<E: fmt::Display>(subject: impl fmt::Display) -> impl Fn(E) -> Self {
+        move |problem| CliError::Usage(format!("{subject}: {problem}"))
+    }
+
     /// Returns the exit code.
     pub(crate) fn exit_code(&self) -> u8 {
         match self {
             CliError::Usage(_) => USAGE,
-            CliError::Client(error) | CliError::About(_, error) | CliError::Advised(error, _) => {
-                client_exit_code(error)
-            }
+            CliError::Client(error) | CliError::About(_, error) | CliError::Advised(error, _) => match **error {
+                ClientError::Endpoint { .. } | ClientError::Credentials(_) | ClientError::Invalid(_) => USAGE,
+                _ if error.is_unreachable() => UNREACHABLE,
+                _ if error.is_not_found() => NOT_FOUND,
+                _ => REFUSED,
+            },
+            CliError::NotFound(_) => NOT_FOUND,
             CliError::AlreadyReported(code) => *code,
             // The reader has seen enough: `schedcli list | head`.
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
@@ -54,44 +73,12 @@ impl CliError {
 
     /// Whether the error needs no message.
     pub(crate) fn is_silent(&self) -> bool {
-        match self {
-            CliError::AlreadyReported(_) => true,
-            CliError::Output(error) => error.kind() == io::ErrorKind::BrokenPipe,
-            _ => false,
-        }
-    }
-}
-
-fn client_exit_code(error: &ClientError) -> u8 {
-    match error {
-        ClientError::Endpoint { .. } | ClientError::Credentials(_) | ClientError::Invalid(_) => USAGE,
-        ClientError::Unreachable { .. } | ClientError::Protocol { .. } | ClientError::Untrusted { .. } => UNREACHABLE,
-        ClientError::Refused(_) if error.is_not_found() => NOT_FOUND,
-        ClientError::Refused(_) => REFUSED,
-    }
-}
-
-impl fmt::Display for CliError {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            CliError::Usage(problem) | CliError::Failed(problem) => f.write_str(problem),
-            CliError::Client(error) => error.fmt(f),
-            CliError::About(what, error) => write!(f, "{what}: {error}"),
-            CliError::Advised(error, advice) => write!(f, "{error}\n{advice}"),
-            CliError::AlreadyReported(_) => Ok(()),
-            CliError::Output(error) => write!(f, "standard output: {error}"),
-        }
+        matches!(self, CliError::AlreadyReported(_)) || self.exit_code() == 0
     }
 }
 
 impl From<ClientError> for CliError {
     fn from(error: ClientError) -> Self {
         CliError::Client(Box::new(error))
-    }
-}
-
-impl From<io::Error> for CliError {
-    fn from(error: io::Error) -> Self {
-        CliError::Output(error)
     }
 }

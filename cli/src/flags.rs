@@ -46,11 +46,8 @@ fn flag_for_field(name: &str) -> Option<String> {
 
 /// Replaces field names by flags: at the start of a message, and in backticks within it.
 pub(crate) fn replace_fields_with_flags(message: &str) -> String {
-    let front = message.split_once(": ").and_then(|(field, rest)| Some((flag_for_field(field)?, rest)));
-    let (front, rest) = match front {
-        Some((flag, rest)) => (format!("{flag}: "), rest),
-        None => (String::new(), message),
-    };
+    let front = message.split_once(": ").and_then(|(field, rest)| Some((flag_for_field(field)? + ": ", rest)));
+    let (front, rest) = front.unwrap_or((String::new(), message));
     let parts = rest.split('`').enumerate().map(|(index, part)| match flag_for_field(part) {
         Some(flag) if index % 2 == 1 => flag,
         _ if index % 2 == 1 => format!("`{part}`"),
@@ -83,9 +80,6 @@ fn help_heading(field: &Field) -> &'static str {
     }
 }
 
-/// The one kind of action that a command can belong to.
-const IMAGE_FIELD: &str = name::ACTION_IMAGE;
-
 /// Returns the fields for kinds of actions that exclude each other: all but the command, which a container can have.
 pub(crate) fn exclusive_action_fields() -> impl Iterator<Item = &'static str> {
     ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
@@ -100,7 +94,7 @@ fn build_arg(field: &'static Field) -> Arg {
         return arg
             .last(true)
             .num_args(1..)
-            .conflicts_with_all(exclusive_action_fields().filter(|kind| *kind != IMAGE_FIELD));
+            .conflicts_with_all(exclusive_action_fields().filter(|kind| *kind != name::ACTION_IMAGE));
     }
     let arg = arg.long(flag_name(&field.name));
     if field.form == ValueKind::Flag {

@@ -15,11 +15,13 @@ pub(crate) fn read_file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String
 pub(crate) fn read_file_or_stdin(file: &Path, bytes_max: usize) -> Result<(String, Vec<u8>), CliError> {
     let is_stdin = file.as_os_str() == "-";
     let name = if is_stdin { "standard input".to_owned() } else { file.display().to_string() };
-    let problem = |error: std::io::Error| CliError::Usage(format!("{name}: {error}"));
-    let source: Box<dyn Read> =
-        if is_stdin { Box::new(std::io::stdin()) } else { Box::new(std::fs::File::open(file).map_err(problem)?) };
-    let mut bytes = Vec::new();
-    source.take(bytes_max as u64 + 1).read_to_end(&mut bytes).map_err(problem)?;
+    let limit = bytes_max as u64;
+    let bytes = if is_stdin {
+        read_past_limit(std::io::stdin(), limit)
+    } else {
+        std::fs::File::open(file).and_then(|file| read_past_limit(file, limit))
+    };
+    let bytes = bytes.map_err(CliError::usage_of(&name))?;
     Ok((name, bytes))
 }
 
@@ -28,18 +30,15 @@ pub(crate) fn read_secret(question: &str, bytes_max: usize) -> Result<Vec<u8>, C
     let stdin = std::io::stdin();
     if stdin.is_terminal() {
         let typed = rpassword::prompt_password(question);
-        let typed = typed.map_err(|error| CliError::Usage(format!("the terminal: {error}")))?;
+        let typed = typed.map_err(CliError::usage_of("the terminal"))?;
         return Ok(typed.into_bytes());
     }
-    let read = read_limited(stdin.lock(), bytes_max)
-        .map_err(|problem| CliError::Usage(format!("standard input: {problem}")))?;
+    let read = read_limited(stdin.lock(), bytes_max).map_err(CliError::usage_of("standard input"))?;
     Ok(strip_trailing_newline(read))
 }
 
 fn read_limited(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, String> {
-    let mut bytes = Vec::new();
-    let read = source.take(bytes_max as u64 + 1).read_to_end(&mut bytes);
-    read.map_err(|error| error.to_string())?;
+    let bytes = read_past_limit(source, bytes_max as u64).map_err(|error| error.to_string())?;
     if bytes.len() > bytes_max {
         return Err(format!("has more than {bytes_max} bytes, which is the maximum"));
     }
@@ -55,6 +54,13 @@ pub(crate) fn strip_trailing_newline(mut bytes: Vec<u8>) -> Vec<u8> {
         }
     }
     bytes
+}
+
+/// Reads at most one byte more than `limit`, so that the caller can tell that the source is too large.
+pub(crate) fn read_past_limit(source: impl Read, limit: u64) -> std::io::Result<Vec<u8>> {
+    let mut bytes = Vec::new();
+    source.take(limit + 1).read_to_end(&mut bytes)?;
+    Ok(bytes)
 }
 
 #[cfg(test)]

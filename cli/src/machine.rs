@@ -88,8 +88,7 @@ pub(crate) fn host_name(args: &Import) -> Result<String, CliError> {
 
 /// Returns a conversion that adds the path to an error.
 pub(crate) fn file_error(path: &Path) -> impl Fn(io::Error) -> CliError {
-    let path = path.display().to_string();
-    move |error| CliError::Failed(format!("{path}: {error}"))
+    move |error| CliError::Failed(format!("{}: {error}", path.display()))
 }
 
 /// Writes a hidden file beside `path`, with the owner and mode of `path` if that exists.

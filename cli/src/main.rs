@@ -18,17 +18,12 @@ mod view;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::{CommandFactory as _, FromArgMatches as _};
+use error::CliError;
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
     if let Some(written) = sched_manual::write_if_requested(args::Cli::command) {
-        return written.map_or_else(
-            |error| {
-                output::print_message(&format!("schedcli: {error}"));
-                ExitCode::FAILURE
-            },
-            |()| ExitCode::SUCCESS,
-        );
+        return report(written.map_err(|error| CliError::Failed(error.to_string())));
     }
     // Wrong usage ends here, with exit code 2; help and version with 0.
     let matches = args::command().try_get_matches();
@@ -54,7 +49,12 @@ fn main() -> ExitCode {
         }
         error.exit()
     });
-    match verbs::execute(args) {
+    report(verbs::execute(args))
+}
+
+/// Prints the error of a command, if there is one, and returns the exit code.
+fn report(outcome: Result<(), CliError>) -> ExitCode {
+    match outcome {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
             if !error.is_silent() {

@@ -6,7 +6,7 @@ use serde::Serialize;
 use std::io::{IsTerminal as _, Write as _};
 
 /// Writes data in the requested format: a table for people, or the underlying values for programs.
-pub(crate) fn print_data<T: Serialize>(
+pub(crate) fn print_data<T: Serialize + ?Sized>(
     format: Format,
     value: &T,
     table: impl FnOnce(&T) -> String,
@@ -18,7 +18,7 @@ pub(crate) fn print_data<T: Serialize>(
             let json = serde_json::to_string_pretty(value).map_err(std::io::Error::other)?;
             format!("{json}\n")
         }
-        Format::Yaml => sched_document::yaml::to_string(value).map_err(std::io::Error::other)?,
+        Format::Yaml => sched_document::yaml::to_string(&value).map_err(std::io::Error::other)?,
     };
     write(text.as_bytes())
 }
@@ -41,6 +41,11 @@ pub(crate) fn print_message(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", escape_controls(text));
 }
 
+/// Writes a warning to standard error.
+pub(crate) fn print_warning(text: &str) {
+    print_message(&format!("schedcli: warning: {text}"));
+}
+
 /// Prints a hint that is only useful to a person.
 pub(crate) fn print_hint(text: &str) {
     if std::io::stderr().is_terminal() {
@@ -61,29 +66,17 @@ impl TerminalFilter {
     pub(crate) fn filter_chunk(&mut self, bytes: &[u8]) -> String {
         self.rest.extend_from_slice(bytes);
         let mut shown = String::with_capacity(self.rest.len());
-        let mut at = 0;
-        while at < self.rest.len() {
-            match std::str::from_utf8(&self.rest[at..]) {
-                Ok(text) => {
-                    shown.push_str(&escape_controls(text));
-                    at = self.rest.len();
-                }
-                Err(error) => {
-                    let good = at + error.valid_up_to();
-                    shown.push_str(&escape_controls(&String::from_utf8_lossy(&self.rest[at..good])));
-                    at = good;
-                    match error.error_len() {
-                        Some(bad) => {
-                            shown.push('\u{fffd}');
-                            at += bad;
-                        }
-                        // The beginning of a character: its end is in the next piece.
-                        None => break,
-                    }
-                }
+        let bytes = std::mem::take(&mut self.rest);
+        let mut parts = bytes.utf8_chunks().peekable();
+        while let Some(part) = parts.next() {
+            shown.push_str(&escape_controls(part.valid()));
+            match std::str::from_utf8(part.invalid()) {
+                Ok(_) => {}
+                // The bytes begin a character whose end is in the next chunk.
+                Err(error) if error.error_len().is_none() && parts.peek().is_none() => self.rest.extend(part.invalid()),
+                Err(_) => shown.push('\u{fffd}'),
             }
         }
-        self.rest.drain(..at);
         shown
     }
 

@@ -5,7 +5,7 @@
 
 use crate::args::{Import, SourceSystem};
 use crate::error::CliError;
-use crate::machine;
+use crate::{input, machine};
 use nix::unistd::{Uid, User};
 use sched_core::text::decode_text_with_bom;
 use sched_import::{CrontabPlace, Dialect, File, Manager, is_unit_link, is_unit_subfolder};
@@ -69,10 +69,10 @@ impl Reader<'_> {
     fn read_path(&mut self, path: &Path) -> Result<Vec<File>, CliError> {
         if path.as_os_str() == "-" {
             let bytes = self.read_counted(io::stdin());
-            return Ok(vec![self.decode(path, &bytes.map_err(path_error(path))?)]);
+            return Ok(vec![self.decode(path, &bytes.map_err(CliError::usage_of(path.display()))?)]);
         }
         if !path.is_dir() {
-            path.symlink_metadata().map_err(path_error(path))?;
+            path.symlink_metadata().map_err(CliError::usage_of(path.display()))?;
             return Ok(vec![self.read_file(&self.with_place(path))?]);
         }
         let (mut found, mut left) = (Vec::new(), ENTRIES_MAX);
@@ -84,7 +84,7 @@ impl Reader<'_> {
             Some(owner) if self.args.system == SourceSystem::Systemd => {
                 Ok(vec![File { owner: Some(owner.name), ..self.decode_or_refuse(&all, Err(error)) }])
             }
-            _ => Err(path_error(path)(error)),
+            _ => Err(CliError::usage_of(path.display())(error)),
         }
     }
 
@@ -106,7 +106,7 @@ impl Reader<'_> {
             && self.args.user.is_none()
             && let Some(own) = path_on_this_machine(path)
         {
-            return self.read_crontab_of_machine(&own).map_err(path_error(&own));
+            return self.read_crontab_of_machine(&own).map_err(CliError::usage_of(own.display()));
         }
         let is_empty =
             system == SourceSystem::Systemd && (is_unit_link(&path.to_string_lossy()) || is_empty_unit(path));
@@ -115,7 +115,7 @@ impl Reader<'_> {
         };
         let Some(Owner { name, author }) = self.find_owner(path)? else {
             let bytes = source(&|| open_regular(path)).and_then(|file| self.read_counted(file));
-            return Ok(self.decode(path, &bytes.map_err(path_error(path))?));
+            return Ok(self.decode(path, &bytes.map_err(CliError::usage_of(path.display()))?));
         };
         let share = self.shares.entry(name.clone()).or_insert(USER_FILE_BYTES_MAX);
         let bytes = source(&|| open_file_of_user(path, author)).and_then(|file| read_share(file, share));
@@ -170,8 +170,7 @@ impl Reader<'_> {
 
     /// Reads a file of the system.
     fn read_counted(&mut self, source: impl Read) -> io::Result<Vec<u8>> {
-        let mut bytes = Vec::new();
-        source.take(self.left + 1).read_to_end(&mut bytes)?;
+        let bytes = input::read_past_limit(source, self.left)?;
         self.left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
             io::Error::other(format!("with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"))
         })?;
@@ -203,9 +202,8 @@ impl Reader<'_> {
 
 /// Reads a file of a user, and subtracts it from the user's share.
 fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
-    let mut bytes = Vec::new();
-    let read = source.take(*share + 1).read_to_end(&mut bytes)? as u64;
-    let left = share.checked_sub(read.max(USER_FILE_BYTES_MIN));
+    let bytes = input::read_past_limit(source, *share)?;
+    let left = share.checked_sub(USER_FILE_BYTES_MIN.max(bytes.len() as u64));
     *share = left.unwrap_or(0);
     match left {
         None => Err(io::Error::other("its owner has too many files, or too large ones")),
@@ -388,11 +386,6 @@ fn find_cron_refusal(path: &Path, opened: &std::fs::File, dialect: Dialect) -> i
         ],
     };
     Ok(rules.into_iter().find_map(|(applies, why)| applies.then_some(why)))
-}
-
-fn path_error(path: &Path) -> impl Fn(io::Error) -> CliError {
-    let path = path.display().to_string();
-    move |error| CliError::Usage(format!("{path}: {error}"))
 }
 
 #[cfg(test)]

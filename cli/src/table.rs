@@ -1,7 +1,7 @@
 //! Tables for people: columns as wide as their content, control characters made visible.
 
-use sched_core::text::{is_safe_to_display, shortened_to};
-use std::fmt::Write as _;
+use crate::output::escape_controls;
+use sched_core::text::shortened_to;
 use unicode_width::UnicodeWidthStr as _;
 
 /// Widest cell of a column that is not the last, in characters; longer ones are cut.
@@ -10,14 +10,27 @@ const CELL_CHARS_MAX: usize = 60;
 /// A table under construction.
 #[derive(Debug)]
 pub(crate) struct Table {
-    header: Vec<&'static str>,
+    /// The first row is the header.
     rows: Vec<Vec<String>>,
 }
 
 impl Table {
     /// Begins a table with these columns.
-    pub(crate) fn new(header: &[&'static str]) -> Self {
-        Self { header: header.to_vec(), rows: Vec::new() }
+    pub(crate) fn new(header: &[&str]) -> Self {
+        Self { rows: vec![header.iter().map(ToString::to_string).collect()] }
+    }
+
+    /// Renders a table with one row for each item.
+    pub(crate) fn format<T, const N: usize>(
+        header: [&str; N],
+        items: impl IntoIterator<Item = T>,
+        row: impl Fn(T) -> [String; N],
+    ) -> String {
+        let mut table = Self::new(&header);
+        for item in items {
+            table.add_row(row(item));
+        }
+        table.render()
     }
 
     /// Adds a row.
@@ -30,12 +43,11 @@ impl Table {
     pub(crate) fn render(&self) -> String {
         let width_of = |column: usize| {
             let cells = self.rows.iter().filter_map(|row| row.get(column)).map(|cell| cell.width());
-            cells.chain([self.header[column].len()]).max().unwrap_or(0)
+            cells.max().unwrap_or(0)
         };
-        let widths: Vec<usize> = (0..self.header.len()).map(width_of).collect();
+        let widths: Vec<usize> = (0..self.rows[0].len()).map(width_of).collect();
         let mut text = String::new();
-        let header: Vec<String> = self.header.iter().map(|name| (*name).to_owned()).collect();
-        for row in std::iter::once(&header).chain(&self.rows) {
+        for row in &self.rows {
             let mut line = String::new();
             for (cell, width) in row.iter().zip(&widths) {
                 line.push_str(cell);
@@ -50,16 +62,7 @@ impl Table {
 
 /// Makes control characters visible, so that no text of a task can control the terminal: `\x1b`, `\n`, `\u{202e}`.
 pub(crate) fn escape_line(text: &str) -> String {
-    let mut shown = String::with_capacity(text.len());
-    for c in text.chars() {
-        if is_safe_to_display(c) {
-            shown.push(c);
-        } else {
-            // Writing into a String cannot fail.
-            let _ = write!(shown, "{}", c.escape_default());
-        }
-    }
-    shown
+    escape_controls(text).replace('\n', "\\n").replace('\t', "\\t")
 }
 
 #[cfg(test)]

@@ -32,7 +32,7 @@ mod warnings;
 mod workers;
 
 use crate::args::{Cli, ClusterVerb, ENDPOINT_VARIABLE, GlobalOptions, ImportArgs, ImportVerb, Paging, ShowVerb, Verb};
-use crate::error::{CliError, NOT_FOUND};
+use crate::error::CliError;
 use crate::flags::replace_fields_with_flags;
 use crate::output;
 use crate::view::time;
@@ -48,13 +48,12 @@ use sched_core::{Timestamp, validate};
 use sched_document::request::RequestScope;
 use sched_document::{Context, name};
 use sched_proto::convert::to_wire;
-use sched_proto::rpc::PagedRpc;
+use sched_proto::rpc::{PagedRpc, UnaryRpc};
 use sched_proto::show::State;
 use sched_trust::{Credentials, UntrustedServerError, is_loopback};
 use serde::Serialize;
 use std::ffi::OsString;
-use std::future::Future;
-use std::io::{BufRead as _, IsTerminal as _, Write as _};
+use std::io::{IsTerminal as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -100,7 +99,7 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
                 None => import::show_plan(&global, &args),
             }
         }
-        Verb::Completions(completions) => self::print_completions(completions.shell),
+        Verb::Completions { shell } => print_completions(shell),
         Verb::Export(export) if export.schema => {
             output::write(format!("{:#}\n", sched_document::file_schema()).as_bytes())
         }
@@ -109,7 +108,7 @@ pub(crate) fn execute(args: Cli) -> Result<(), CliError> {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .map_err(|error| CliError::Usage(format!("this process cannot do network I/O: {error}")))?;
+                .map_err(CliError::usage_of("this process cannot do network I/O"))?;
             match verb {
                 Verb::Login(login) => runtime.block_on(login::log_in(&global, &login)),
                 verb => match parent_trace() {
@@ -154,7 +153,7 @@ fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<St
 
 async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<(), CliError> {
     use ClusterVerb::{Demote, Promote, Remove, Replace};
-    if matches!(verb, Verb::Cluster(Promote(_) | Demote(_) | Remove(_) | Replace(_))) {
+    if matches!(verb, Verb::Cluster(Promote(_) | Demote(_) | Remove(_) | Replace { .. })) {
         global.deadline.get_or_insert_with(|| MEMBERS_DEADLINE_DEFAULT.to_owned());
     }
     let options = client_options(&global)?;
@@ -248,13 +247,12 @@ async fn suggest_similar_name(cluster: &CommandContext, name: &str) -> Option<St
     };
     let tasks = cluster.client.call(request).await.ok()?.tasks;
     // A dequeued task keeps its name only for its history, so it is not suggested.
-    let names: Vec<String> = tasks
-        .into_iter()
+    let names: Vec<&str> = tasks
+        .iter()
         .filter(|task| task.state() != v1::TaskState::Terminated)
-        .filter_map(|task| task.spec?.name)
-        .filter(|known| known != name)
+        .filter_map(|task| task.spec.as_ref()?.name.as_deref())
+        .filter(|known| *known != name)
         .collect();
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
     closest_match(name, &names).map(|meant| format!("did you mean {meant:?}?"))
 }
 
@@ -282,15 +280,15 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Wait(wait) => runs::wait(cluster, &wait).await,
         Verb::Status => cluster::status(cluster).await,
         Verb::Show(ShowVerb::Spool(paging)) => cluster::show_spool(cluster, &paging).await,
-        Verb::ClearSpool(clear) => cluster::clear_spool(cluster, &clear).await,
-        Verb::Shutdown(shutdown) => cluster::shutdown(cluster, &shutdown).await,
+        Verb::ClearSpool { yes } => cluster::clear_spool(cluster, yes).await,
+        Verb::Shutdown { message } => cluster::shutdown(cluster, &message).await,
         Verb::Start => cluster::start_scheduler(cluster).await,
         Verb::Config(config) => config::run_config_command(cluster, &config).await,
         Verb::Check => cluster::check_cluster(cluster).await,
         Verb::Cluster(verb) => members::run_cluster_command(cluster, &verb, deadline).await,
         Verb::Calendar(verb) => calendar::run_calendar_command(cluster, &verb).await,
-        Verb::Queues(args) => queues::run_queues_command(cluster, args).await,
-        Verb::Workers(workers) => workers::run_workers_command(cluster, &workers).await,
+        Verb::Queues { what } => queues::run_queues_command(cluster, what).await,
+        Verb::Workers { what } => workers::run_workers_command(cluster, what).await,
         Verb::Next(next) => next::next_with_cluster_calendars(cluster, &next).await,
         Verb::Export(export) => export::export(cluster, &export).await,
         Verb::Import(args) => match (args.verb, args.import) {
@@ -303,12 +301,12 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Sso(verb) => sso::run_sso_command(cluster, &verb).await,
         Verb::Namespace(verb) => namespaces::run_namespace_command(cluster, &verb).await,
         Verb::Channel(verb) => alerts::run_channel_command(cluster, verb).await,
-        Verb::Dismiss(args) => alerts::dismiss(cluster, &args.ids).await,
+        Verb::Dismiss { ids } => alerts::dismiss(cluster, &ids).await,
         Verb::Secret(verb) => secrets::run_secret_command(cluster, &verb).await,
         Verb::Audit(args) => audit::audit(cluster, &args).await,
         Verb::Ui(args) => ui::run_ui_command(cluster, &args).await,
         // They need no cluster, or another one.
-        Verb::Completions(_) | Verb::Context(_) | Verb::Login(_) => Ok(()),
+        Verb::Completions { .. } | Verb::Context(_) | Verb::Login(_) => Ok(()),
     }
 }
 
@@ -328,14 +326,15 @@ fn require_terminal(consequence: &str) -> Result<(), CliError> {
     Err(CliError::Usage(problem))
 }
 
-/// Asks the person at the terminal.
-fn ask_yes_no(question: &str) -> Result<bool, CliError> {
-    let mut stderr = std::io::stderr();
-    write!(stderr, "{question} [y/N] ")?;
-    stderr.flush()?;
+/// Asks the person at the terminal, and fails with the message `if_declined` unless they agree.
+fn confirm(question: &str, if_declined: &str) -> Result<(), CliError> {
+    write!(std::io::stderr(), "{question} [y/N] ")?;
     let mut answer = String::new();
-    std::io::stdin().lock().read_line(&mut answer)?;
-    Ok(matches!(answer.trim().to_ascii_lowercase().as_str(), "y" | "yes"))
+    std::io::stdin().read_line(&mut answer)?;
+    match answer.trim().to_ascii_lowercase().as_str() {
+        "y" | "yes" => Ok(()),
+        _ => Err(CliError::Failed(if_declined.to_owned())),
+    }
 }
 
 /// The task or run that an argument names.
@@ -346,8 +345,13 @@ enum TaskOrRun {
 
 impl CommandContext {
     /// Writes data in the format of `--output`.
-    fn print<T: Serialize>(&self, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
+    fn print<T: Serialize + ?Sized>(&self, value: &T, table: impl FnOnce(&T) -> String) -> Result<(), CliError> {
         output::print_data(self.global.output, value, table)
+    }
+
+    /// Writes one item: as a table of one row for people, and without a list around it for programs.
+    fn print_one<T: Serialize>(&self, item: &T, table: fn(&[T]) -> String) -> Result<(), CliError> {
+        self.print(item, |item| table(std::slice::from_ref(item)))
     }
 
     /// Reads a task: digits are an id, everything else is a name.
@@ -364,9 +368,26 @@ impl CommandContext {
         })
     }
 
-    /// Reads several tasks, each beside its word.
-    fn task_refs<'a>(&self, words: &'a [String]) -> impl ExactSizeIterator<Item = (&'a str, TaskRef)> {
-        words.iter().map(|word| (word.as_str(), self.task_ref(word)))
+    /// Sends each request, which comes with its name for error messages. A failure does not stop the others. Each failure is printed, and
+    /// the first decides the exit code.
+    async fn call_for_each<R: UnaryRpc>(
+        &self,
+        requests: impl ExactSizeIterator<Item = (impl ToString, R)>,
+    ) -> (Vec<R::Reply>, Result<(), CliError>) {
+        let is_single = requests.len() == 1;
+        let (mut replies, mut outcome) = (Vec::new(), Ok(()));
+        for (word, request) in requests {
+            match self.client.call(request).await {
+                Ok(reply) => replies.push(reply),
+                Err(error) => outcome = outcome.and(Err(report_item_error(word.to_string(), error, is_single))),
+            }
+        }
+        (replies, outcome)
+    }
+
+    /// Reads a task argument into the form that requests take.
+    fn wire_task_ref(&self, word: &str) -> Option<v1::TaskRef> {
+        Some(to_wire::task_ref(&self.task_ref(word)))
     }
 
     /// Reads a run, `42:3` or `backup:3`, or else a task.
@@ -395,8 +416,7 @@ impl CommandContext {
             return Ok(to_core_run_id(id));
         }
         let states: Vec<String> = states.iter().map(|state| State(*state).to_string()).collect();
-        output::print_message(&format!("schedcli: task {word} has no run that is {}", states.join(" or ")));
-        Err(CliError::AlreadyReported(NOT_FOUND))
+        Err(CliError::NotFound(format!("task {word} has no run that is {}", states.join(" or "))))
     }
 }
 
@@ -406,16 +426,12 @@ fn to_core_run_id(run: v1::RunId) -> RunId {
 }
 
 /// Checks names of a flag before anything is sent.
-fn validate_names(flag: &str, names: &[String]) -> Result<(), CliError> {
-    let checked = names.iter().try_for_each(|name| validate::validate_name(flag, name));
-    checked.map_err(CliError::usage)
+fn validate_names<'a>(flag: &str, names: impl IntoIterator<Item = &'a String>) -> Result<(), CliError> {
+    names.into_iter().try_for_each(|name| validate::validate_name(flag, name)).map_err(CliError::usage)
 }
 
 fn parse_duration_flag(flag: &str, text: &str) -> Result<Duration, CliError> {
-    match parse_duration(text) {
-        Ok(ms) => Ok(Duration::from_millis(ms)),
-        Err(error) => Err(CliError::Usage(format!("{flag}: {error}"))),
-    }
+    parse_duration(text).map(Duration::from_millis).map_err(CliError::usage_of(flag))
 }
 
 /// Returns the zone of `--tz`.
@@ -436,33 +452,13 @@ fn parse_instant_flag(flag: &str, text: &str, tz: Option<&str>) -> Result<Timest
     read.map_err(|problem| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {problem}"))))
 }
 
-/// Applies a function to each of several items. A failure does not stop the others. Each failure is printed, and the first decides the exit
-/// code.
-async fn call_for_each<'a, N, T, F: Future<Output = Result<T, ClientError>>>(
-    named: impl ExactSizeIterator<Item = (&'a str, N)>,
-    done: impl Fn(N) -> F,
-) -> (Vec<T>, Result<(), CliError>) {
-    let is_single = named.len() == 1;
-    let mut results = Vec::with_capacity(named.len());
-    let mut outcome = Ok(());
-    for (word, name) in named {
-        match done(name).await {
-            Ok(result) => results.push(result),
-            Err(error) => {
-                let error = CliError::About(word.to_owned(), Box::new(error));
-                if is_single {
-                    return (results, Err(error));
-                }
-                outcome = outcome.and(Err(report_error(&error)));
-            }
-        }
+/// Prints the error about one of several items, so that the others can go on. The error of a single item is left to `main`.
+fn report_item_error(item: String, error: ClientError, is_single: bool) -> CliError {
+    let error = CliError::About(item, Box::new(error));
+    if is_single {
+        return error;
     }
-    (results, outcome)
-}
-
-/// Prints the error about one of several items, so that the others can go on.
-fn report_error(error: &CliError) -> CliError {
-    output::print_message(&format!("schedcli: {}", output::escape_controls(&error.to_string())));
+    output::print_message(&format!("schedcli: {error}"));
     CliError::AlreadyReported(error.exit_code())
 }
 
@@ -503,7 +499,7 @@ fn document_context<'a>(zones: &'a SystemZones, folder: &'a Path, namespace: &'a
 }
 
 fn current_folder() -> Result<PathBuf, CliError> {
-    std::env::current_dir().map_err(|error| CliError::Usage(format!("the current folder: {error}")))
+    std::env::current_dir().map_err(CliError::usage_of("the current folder"))
 }
 
 fn to_submission(task: sched_document::Task) -> Submission {

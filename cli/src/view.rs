@@ -17,26 +17,25 @@ pub(crate) fn or_dash(value: Option<impl ToString>) -> String {
 
 /// Lists tasks after a change.
 pub(crate) fn format_task_handles(handles: &[v1::TaskReply]) -> String {
-    let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN"]);
-    for handle in handles {
-        let (name, next) = (or_dash(handle.name.as_deref()), format_next_run(handle));
-        let state = format_handle_state(handle);
-        table.add_row([handle.id.to_string(), name, state, or_dash(next.as_deref())]);
-    }
-    table.render()
+    Table::format(["ID", "NAME", "STATE", "NEXT RUN"], handles, |handle| {
+        [
+            handle.id.to_string(),
+            or_dash(handle.name.as_ref()),
+            format_handle_state(handle),
+            or_dash(format_next_run(handle)),
+        ]
+    })
 }
 
 /// Lists the tasks of a file.
 pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
-    let mut table = Table::new(&["ID", "NAME", "STATE", "NEXT RUN", "RESULT"]);
-    for AppliedTaskView { task, result, note } in list {
+    Table::format(["ID", "NAME", "STATE", "NEXT RUN", "RESULT"], list, |AppliedTaskView { task, result, note }| {
         let (name, next) = (or_dash(task.name.as_deref()), format_next_run(task));
         let id = if task.id == 0 { "-".to_owned() } else { task.id.to_string() };
         let note =
             note.as_ref().map(|note| format!("; {}", time::localize_instants(note, &task.zone))).unwrap_or_default();
-        table.add_row([id, name, format_handle_state(task), or_dash(next.as_deref()), format!("{result}{note}")]);
-    }
-    table.render()
+        [id, name, format_handle_state(task), or_dash(next), format!("{result}{note}")]
+    })
 }
 
 /// A task that a dry run would create has no state.
@@ -157,20 +156,18 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
     ]);
     text.push_str(&format_extra_fields(details, &handle.zone));
     if !details.ledger.is_empty() {
-        let mut table = Table::new(&["AT", "FACT", "FIRST", "LAST", "COUNT", "REASON"]);
-        for line in &details.ledger {
+        text.push('\n');
+        text.push_str(&Table::format(["AT", "FACT", "FIRST", "LAST", "COUNT", "REASON"], &details.ledger, |line| {
             let occurrence = |unix_ms: i64| time::format_occurrence(unix_ms.into(), &handle.zone);
-            table.add_row([
+            [
                 occurrence(line.at_unix_ms),
                 State(line.fact()).to_string(),
-                or_dash(line.first_unix_ms.map(occurrence).as_deref()),
-                or_dash(line.last_unix_ms.map(occurrence).as_deref()),
+                or_dash(line.first_unix_ms.map(occurrence)),
+                or_dash(line.last_unix_ms.map(occurrence)),
                 line.count.to_string(),
                 time::localize_instants(&line.reason, &handle.zone),
-            ]);
-        }
-        text.push('\n');
-        text.push_str(&table.render());
+            ]
+        }));
     }
     text
 }

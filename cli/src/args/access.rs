@@ -25,7 +25,7 @@ pub(crate) struct Login {
     #[arg(long, value_name = "FOLDER")]
     pub(crate) data_dir: Option<PathBuf>,
     /// With --data-dir: your name in the audit log [default: your user name]
-    #[arg(long, value_name = "NAME", requires = "data_dir")]
+    #[arg(long, requires = "data_dir")]
     pub(crate) name: Option<String>,
 }
 
@@ -37,14 +37,12 @@ pub(crate) enum ContextVerb {
     #[command(after_help = "Example:\n  schedcli context use shop")]
     Use {
         /// The context
-        #[arg(value_name = "NAME")]
         name: String,
     },
     /// Forget a cluster, and your token for it
     #[command(after_help = "Example:\n  schedcli context remove shop")]
     Remove {
         /// The context
-        #[arg(value_name = "NAME")]
         name: String,
     },
 }
@@ -69,7 +67,6 @@ pub(crate) enum TokenVerb {
                   schedcli token create n4 --role node")]
 pub(crate) struct CreateToken {
     /// Name of the token's user
-    #[arg(value_name = "NAME")]
     pub(crate) name: String,
     #[command(flatten)]
     pub(crate) grant: Grant,
@@ -96,7 +93,7 @@ pub(crate) struct CreateToken {
 #[derive(Args, Debug)]
 pub(crate) struct Grant {
     /// The role; it holds in the namespaces of -n NS,… or else in all
-    #[arg(long, value_enum, value_name = "ROLE")]
+    #[arg(long)]
     pub(crate) role: RoleArg,
     /// For runners that see and run only these tasks, of the namespace `default` unless another is given
     #[arg(long, value_name = "NAME,…", value_delimiter = ',')]
@@ -131,7 +128,7 @@ pub(crate) struct RevokeToken {
     #[arg(value_name = "ID", required_unless_present = "name", value_parser = parse_integer::<u64>)]
     pub(crate) ids: Vec<u64>,
     /// All tokens with this name, instead of ids; for a person, PROVIDER:ADDRESS or PROVIDER:SUBJECT
-    #[arg(long, value_name = "NAME", conflicts_with = "ids")]
+    #[arg(long, conflicts_with = "ids")]
     pub(crate) name: Option<String>,
 }
 
@@ -158,7 +155,6 @@ pub(crate) enum NamespaceVerb {
 )]
 pub(crate) struct SetNamespace {
     /// The namespace
-    #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// Kinds of actions; worker is a job in the queue of a program
     #[arg(long, value_name = "KIND,…", value_delimiter = ',', value_parser = action_kind_parser())]
@@ -217,7 +213,6 @@ pub(crate) enum SecretVerb {
 )]
 pub(crate) struct SetSecret {
     /// The secret's name
-    #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// Hosts to which http tasks may send it, or any [default: as before, or any]
     #[arg(long, value_name = "HOST,…", value_delimiter = ',')]

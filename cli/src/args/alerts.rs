@@ -1,7 +1,7 @@
 //! Flags of channels and problems.
 
+use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
-use clap::{Args, Subcommand};
 use sched_core::channel::Format;
 
 #[derive(Subcommand, Debug)]
@@ -37,12 +37,4 @@ pub(crate) enum ChannelVerb {
         /// The channel
         name: String,
     },
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli dismiss failing:12")]
-pub(crate) struct Dismiss {
-    /// The problems, by the ids that `schedcli status` shows
-    #[arg(value_name = "PROBLEM", required = true)]
-    pub(crate) ids: Vec<String>,
 }

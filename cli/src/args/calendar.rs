@@ -10,20 +10,20 @@ pub(crate) enum CalendarVerb {
     /// Create or replace a calendar from an iCalendar file, and keep it up to date if the file has an address
     Import(Import),
     /// Show a calendar
-    Get(CalendarName),
+    #[command(after_help = "Example:\n  schedcli calendar get holidays")]
+    Get {
+        /// The calendar
+        name: String,
+    },
     /// List the calendars of a namespace
     List,
     /// Delete calendars that no task uses
-    Delete(DeleteCalendarArgs),
-}
-
-/// One calendar.
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli calendar get holidays")]
-pub(crate) struct CalendarName {
-    /// The calendar
-    #[arg(value_name = "NAME")]
-    pub(crate) name: String,
+    #[command(after_help = "Example:\n  schedcli calendar delete holidays")]
+    Delete {
+        /// The calendars
+        #[arg(value_name = "NAME", required = true)]
+        names: Vec<String>,
+    },
 }
 
 /// Options of every change of a calendar.
@@ -44,7 +44,6 @@ pub(crate) struct ChangeOptions {
                   schedcli calendar set freeze --interval 2027-03-01T18:00/2027-03-02T06:00 --tz Europe/Zurich")]
 pub(crate) struct SetCalendarArgs {
     /// The calendar's name
-    #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// A whole local day, or the days from one to another, both included; may be repeated
     #[arg(long, value_name = "DAY[..DAY]")]
@@ -69,13 +68,12 @@ pub(crate) struct SetCalendarArgs {
 )]
 pub(crate) struct Import {
     /// The calendar's name
-    #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// The iCalendar file, - for standard input
-    #[arg(value_name = "FILE", required_unless_present = "url")]
+    #[arg(required_unless_present = "url")]
     pub(crate) file: Option<PathBuf>,
     /// Address of the file: the cluster reads it now and every day. Admins can also name a file that each node has, file:///PATH
-    #[arg(long, value_name = "URL", conflicts_with_all = ["file", "from", "until"])]
+    #[arg(long, conflicts_with_all = ["file", "from", "until"])]
     pub(crate) url: Option<String>,
     /// Only events with this text in their summary, categories or description; may be repeated
     #[arg(long, value_name = "TEXT")]
@@ -100,12 +98,4 @@ pub(crate) struct Import {
     pub(crate) until: Option<String>,
     #[command(flatten)]
     pub(crate) change: ChangeOptions,
-}
-
-#[derive(Args, Debug)]
-#[command(after_help = "Example:\n  schedcli calendar delete holidays")]
-pub(crate) struct DeleteCalendarArgs {
-    /// The calendars
-    #[arg(value_name = "NAME", required = true)]
-    pub(crate) names: Vec<String>,
 }

@@ -39,7 +39,7 @@ pub(crate) struct RevisionsArgs {
     #[arg(value_name = "ID|NAME")]
     pub(crate) task: String,
     /// Print this revision as a document
-    #[arg(value_name = "REVISION", value_parser = parse_integer::<u64>)]
+    #[arg(value_parser = parse_integer::<u64>)]
     pub(crate) revision: Option<u64>,
     /// Show what has changed from this revision to REVISION, or to the current one
     #[arg(long, value_name = "N", value_parser = parse_integer::<u64>)]

@@ -32,7 +32,6 @@ pub(crate) enum ImportVerb {
 )]
 pub(crate) struct Import {
     /// The system that the files come from
-    #[arg(value_enum, value_name = "SYSTEM")]
     pub(crate) system: SourceSystem,
     /// Files and folders of that system; - for standard input [default for crontab and systemd: this machine's]
     #[arg(value_name = "PATH")]
@@ -47,7 +46,7 @@ pub(crate) struct Import {
     #[arg(long = "system", conflicts_with = "user", requires = "paths")]
     pub(crate) is_of_system: bool,
     /// For kubernetes: run each Job as a Job again, or as a container on a worker's machine [default: job]
-    #[arg(long = "as", value_enum, value_name = "WHAT")]
+    #[arg(long = "as", value_name = "WHAT")]
     pub(crate) carrier: Option<KubernetesJobRunMode>,
     /// Zone of schedules that name none, by its IANA name [default: this machine's; for kubernetes UTC]
     #[arg(long, value_name = "Z")]

@@ -8,7 +8,7 @@ use sched_document::request;
 #[command(after_help = "Examples:\n  schedcli list backup\n  schedcli list --failing --label team=billing")]
 pub(crate) struct ListTasksArgs {
     /// Only in this state, as the column STATE shows it; may be repeated
-    #[arg(long, value_enum, value_name = "S", ignore_case = true)]
+    #[arg(long, value_name = "S", ignore_case = true)]
     pub(crate) state: Vec<TaskStateArg>,
     #[command(flatten)]
     pub(crate) request: request::ListTasks,

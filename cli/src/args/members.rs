@@ -24,7 +24,12 @@ pub(crate) enum ClusterVerb {
     /// Remove a node permanently: it cannot rejoin with its data folder
     Remove(NodeId),
     /// Make one node a voter and remove another one, in one step
-    Replace(ReplaceNodeArgs),
+    Replace {
+        /// The node to remove
+        old: String,
+        /// The member that becomes a voter
+        new: String,
+    },
     /// Transfer leadership to another voter
     HandOver,
     /// Copy the state to a file, from which `schednode restore` makes a new cluster
@@ -43,7 +48,6 @@ pub(crate) enum ClusterVerb {
 #[derive(Args, Debug)]
 pub(crate) struct Backup {
     /// The new file, or `-` for standard output
-    #[arg(value_name = "FILE")]
     pub(crate) file: PathBuf,
     /// Encrypt the cluster key with the passphrase in this file. Otherwise, every reader of the backup is an admin
     #[arg(long, value_name = "FILE")]
@@ -56,16 +60,5 @@ pub(crate) struct Backup {
 #[derive(Args, Debug)]
 pub(crate) struct NodeId {
     /// The node's name, number or address, as `schedcli cluster nodes` shows them
-    #[arg(value_name = "NODE")]
     pub(crate) node: String,
-}
-
-#[derive(Args, Debug)]
-pub(crate) struct ReplaceNodeArgs {
-    /// The node to remove
-    #[arg(value_name = "OLD")]
-    pub(crate) old: String,
-    /// The member that becomes a voter
-    #[arg(value_name = "NEW")]
-    pub(crate) new: String,
 }

@@ -1,13 +1,6 @@
 //! Arguments of the verbs on queues.
 
-use clap::{Args, Subcommand};
-
-#[derive(Args, Debug)]
-#[command(after_help = "Examples:\n  schedcli queues\n  schedcli queues retry shop")]
-pub(crate) struct QueuesArgs {
-    #[command(subcommand)]
-    pub(crate) what: Option<QueuesVerb>,
-}
+use clap::Subcommand;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum QueuesVerb {

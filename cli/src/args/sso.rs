@@ -20,7 +20,6 @@ pub(crate) enum SsoVerb {
     #[command(after_help = "Example:\n  schedcli sso delete company")]
     Delete {
         /// The provider
-        #[arg(value_name = "NAME")]
         name: String,
     },
 }
@@ -30,7 +29,6 @@ pub(crate) enum SsoVerb {
                   Example:\n  schedcli sso set company --issuer https://id.example.org --client-id sched --client-secret-file client.txt")]
 pub(crate) struct SetProvider {
     /// Name of the provider, which the login page shows
-    #[arg(value_name = "NAME")]
     pub(crate) name: String,
     /// The provider's address, exactly as it names itself
     #[arg(long, value_name = "URL")]

@@ -1,11 +1,11 @@
 //! Verbs on channels and problems.
 
-use super::{CommandContext, call_for_each};
+use super::CommandContext;
 use crate::args::alerts::ChannelVerb;
 use crate::error::{CliError, REFUSED};
+use crate::input;
 use crate::table::Table;
 use crate::view::or_dash;
-use crate::{input, output};
 use sched_client::v1;
 use sched_core::limits::NOTIFY_URL_BYTES_MAX;
 
@@ -19,17 +19,17 @@ pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelV
             };
             let request = v1::SetChannelRequest { request: None, name, address, format: format.unwrap_or_default() };
             let channel = client.call(request).await?;
-            cluster.print(&channel, |channel| format_channels(std::slice::from_ref(channel)))
+            cluster.print_one(&channel, format_channels)
         }
         ChannelVerb::Test { name } => {
             let test = client.call(v1::TestChannelRequest { name }).await?;
             let verdict = if test.accepted { "accepted" } else { "not accepted" };
-            cluster.print(&test, |test| format!("{verdict}: {}\n", output::escape_controls(&test.answer)))?;
+            cluster.print(&test, |test| format!("{verdict}: {}\n", test.answer))?;
             test.accepted.then_some(()).ok_or(CliError::AlreadyReported(REFUSED))
         }
         ChannelVerb::List => {
             let channels = client.call(v1::ListChannelsRequest {}).await?.channels;
-            cluster.print(&channels, |channels| format_channels(channels))
+            cluster.print(&channels[..], format_channels)
         }
         ChannelVerb::Delete { name } => {
             client.call(v1::DeleteChannelRequest { request: None, name }).await?;
@@ -39,21 +39,15 @@ pub(super) async fn run_channel_command(cluster: &CommandContext, verb: ChannelV
 }
 
 pub(super) async fn dismiss(cluster: &CommandContext, ids: &[String]) -> Result<(), CliError> {
-    let one = |id: &str| {
-        cluster.client.call(v1::DismissProblemRequest {
-            request: None,
-            namespace: cluster.global.namespace().to_owned(),
-            id: id.to_owned(),
-        })
-    };
-    call_for_each(ids.iter().map(|id| (id.as_str(), id.as_str())), one).await.1
+    let namespace = cluster.global.namespace();
+    let request =
+        |id: &str| v1::DismissProblemRequest { request: None, namespace: namespace.to_owned(), id: id.to_owned() };
+    cluster.call_for_each(ids.iter().map(|id| (id, request(id)))).await.1
 }
 
 fn format_channels(channels: &[v1::Channel]) -> String {
-    let mut table = Table::new(&["NAME", "FORMAT", "DESTINATION", "DEFAULT", "PROBLEM"]);
-    for channel in channels {
+    Table::format(["NAME", "FORMAT", "DESTINATION", "DEFAULT", "PROBLEM"], channels, |channel| {
         let (default, problem) = (if channel.is_default { "yes" } else { "no" }, or_dash(Some(&channel.problem)));
-        table.add_row([&channel.name, &channel.format, &channel.destination, default, &problem].map(str::to_owned));
-    }
-    table.render()
+        [&channel.name, &channel.format, &channel.destination, default, &problem].map(str::to_owned)
+    })
 }

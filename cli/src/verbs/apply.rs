@@ -7,7 +7,7 @@ use crate::error::{CliError, REFUSED};
 use crate::view::time::now;
 use crate::{input, output, view};
 use futures::{StreamExt as _, stream};
-use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
+use indicatif::{ProgressBar, ProgressStyle};
 use sched_client::zones::SystemZones;
 use sched_client::{ClientError, Submission, v1};
 use sched_core::ids::{TaskId, TaskRef};
@@ -33,6 +33,7 @@ const CALENDAR_LOOKUPS_MAX: usize = 100;
 const ADVISED_TASKS_MAX: usize = 1000;
 
 /// Options for applying a file, apart from creating and updating its tasks.
+#[derive(Default)]
 pub(super) struct ApplyOptions {
     pub(super) dry_run: bool,
     pub(super) prune: Option<PruneSelector>,
@@ -45,13 +46,8 @@ pub(super) struct ApplyOptions {
 
 pub(super) async fn apply(cluster: &CommandContext, file: &Path, args: &Enqueue) -> Result<(), CliError> {
     let (name, text) = read_file(file)?;
-    let changes = ApplyOptions {
-        dry_run: args.dry_run,
-        prune: args.prune.clone(),
-        spared: BTreeSet::new(),
-        spared_prefixes: BTreeSet::new(),
-        wait: args.wait,
-    };
+    let changes =
+        ApplyOptions { dry_run: args.dry_run, prune: args.prune.clone(), wait: args.wait, ..Default::default() };
     apply_text(cluster, file, name, &text, &changes).await
 }
 
@@ -64,7 +60,7 @@ pub(super) async fn apply_text(
     args: &ApplyOptions,
 ) -> Result<(), CliError> {
     let (submissions, numbers) = parse_submissions(cluster, file, &name, text)?;
-    let mut refusals = RefusalPrinter { name, numbers, told: 0, code: None };
+    let mut refusals = RefusalPrinter { name, numbers, told: 0 };
     let mut applied = if args.dry_run {
         dry_run(cluster, &submissions, &mut refusals).await?
     } else {
@@ -93,7 +89,7 @@ pub(super) async fn apply_text(
     let ids: Vec<u64> = pruned.iter().map(|handle| handle.id).collect();
     let removed = if args.dry_run { "would be removed" } else { "removed" };
     applied.extend(pruned.into_iter().map(|task| AppliedTaskView::new(task, removed)));
-    cluster.print(&applied, |applied| view::format_apply_results(applied))?;
+    cluster.print(&applied[..], view::format_apply_results)?;
     if args.dry_run {
         return refusals.outcome();
     }
@@ -178,32 +174,23 @@ async fn find_tasks_to_prune(
         kept.entry(namespace).or_default().extend(name.as_deref());
     }
     let mut surplus = Vec::new();
-    for (namespace, kept) in &kept {
-        surplus.extend(find_tasks_to_prune_in_namespace(cluster, namespace, prune, kept).await?);
+    for (namespace, kept) in kept {
+        let labels = match prune {
+            PruneSelector::All => BTreeMap::new(),
+            PruneSelector::Label(key, value) => [(key.clone(), value.clone())].into(),
+        };
+        let request = v1::ListTasksRequest { namespace: Some(namespace.to_owned()), labels, ..Default::default() };
+        for task in cluster.client.list_all(request).await? {
+            let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
+            if task.state() != v1::TaskState::Terminated
+                && !is_unique(&task)
+                && name.is_some_and(|name| !kept.contains(name))
+            {
+                surplus.push(v1::TaskReply::from(&task));
+            }
+        }
     }
     Ok(surplus)
-}
-
-async fn find_tasks_to_prune_in_namespace(
-    cluster: &CommandContext,
-    namespace: &str,
-    prune: &PruneSelector,
-    kept: &BTreeSet<&str>,
-) -> Result<Vec<v1::TaskReply>, ClientError> {
-    let request = v1::ListTasksRequest {
-        namespace: Some(namespace.to_owned()),
-        labels: match prune {
-            PruneSelector::All => Default::default(),
-            PruneSelector::Label(key, value) => [(key.clone(), value.clone())].into_iter().collect(),
-        },
-        ..Default::default()
-    };
-    let tasks = cluster.client.list_all(request).await?;
-    let is_surplus = |task: &v1::Task| {
-        let name = task.spec.as_ref().and_then(|spec| spec.name.as_deref());
-        task.state() != v1::TaskState::Terminated && !is_unique(task) && name.is_some_and(|name| !kept.contains(name))
-    };
-    Ok(tasks.into_iter().filter(is_surplus).map(|task| v1::TaskReply::from(&task)).collect())
 }
 
 /// Whether a task has the policy `if_exists`, which no file can create.
@@ -272,7 +259,7 @@ fn progress_bar(tasks: usize) -> ProgressBar {
         return ProgressBar::hidden();
     }
     // Draws on standard error, and only when that is a terminal.
-    let bar = ProgressBar::with_draw_target(Some(tasks as u64), ProgressDrawTarget::stderr());
+    let bar = ProgressBar::new(tasks as u64);
     match ProgressStyle::with_template("{pos}/{len} tasks {wide_bar} {per_sec}, {eta} left") {
         Ok(style) => bar.with_style(style),
         Err(_) => bar,
@@ -334,7 +321,8 @@ pub(super) fn dry_run_result(reply: v1::ApplyReply, spec: &TaskSpec) -> AppliedT
         None => (spec.schedule == Schedule::Now).then(|| "runs at once".to_owned()),
     };
     if is_scheduled && note.is_some() {
-        (applied.note, applied.task.next_run) = (note, None);
+        applied.note = note;
+        applied.task.next_run = None;
     }
     applied
 }
@@ -354,25 +342,24 @@ struct RefusalPrinter {
     /// The number of each task in the file.
     numbers: Vec<usize>,
     told: usize,
-    code: Option<u8>,
 }
 
 impl RefusalPrinter {
     /// Prints why a task was refused; `index` is its place among those that were sent.
     fn report(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;
-        self.code.get_or_insert(REFUSED);
         if self.told <= REFUSALS_PRINTED_MAX {
             let called = spec.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
             let text = format!("schedcli: {}, task {}{called}: {error}", self.name, self.numbers[index]);
-            output::print_message(&output::escape_controls(&text));
+            output::print_message(&text);
         }
     }
 
     fn outcome(&self) -> Result<(), CliError> {
-        if self.told > REFUSALS_PRINTED_MAX {
-            output::print_message(&format!("schedcli: {}: {} tasks were refused", self.name, self.told));
+        match self.told {
+            0 => Ok(()),
+            1..=REFUSALS_PRINTED_MAX => Err(CliError::AlreadyReported(REFUSED)),
+            count => Err(CliError::Failed(format!("{}: {count} tasks were refused", self.name))),
         }
-        self.code.map_or(Ok(()), |code| Err(CliError::AlreadyReported(code)))
     }
 }

@@ -24,10 +24,6 @@ struct Reader {
 }
 
 impl Reader {
-    fn new(part: v1::AuditPart, since: Option<i64>) -> Self {
-        Self { part, from: 0, since }
-    }
-
     /// Reads the next page; waits this long for its first line.
     async fn read_page(
         &mut self,
@@ -43,7 +39,8 @@ impl Reader {
             wait_ms,
         };
         let reply = client.audit(request).await?;
-        (self.from, self.since) = (reply.next, None);
+        self.from = reply.next;
+        self.since = None;
         Ok(reply.lines)
     }
 
@@ -66,7 +63,7 @@ pub(super) async fn audit(cluster: &CommandContext, args: &Audit) -> Result<(), 
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
     let since = InstantOrAge::optional_unix_ms(&args.since, "since", &scope).map_err(request_field_usage_error)?;
     let parts = [v1::AuditPart::Cluster, v1::AuditPart::Tasks];
-    let [mut changes, mut tasks] = parts.map(|part| Reader::new(part, since));
+    let [mut changes, mut tasks] = parts.map(|part| Reader { part, from: 0, since });
     let has_limit = args.limit > 0 && !args.follow;
     let limit = if has_limit { args.limit as usize } else { usize::MAX };
     // One more, to know whether there are more.
@@ -86,7 +83,7 @@ pub(super) async fn audit(cluster: &CommandContext, args: &Audit) -> Result<(), 
         output::print_message(&format!("more: --since {next}"));
         lines.truncate(limit);
     }
-    cluster.print(&lines, |lines| view::format_audit_table(lines))
+    cluster.print(&lines[..], view::format_audit_table)
 }
 
 /// Prints new lines of a part as they come.

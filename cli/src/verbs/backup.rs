@@ -3,6 +3,7 @@
 use super::CommandContext;
 use crate::args::Backup;
 use crate::error::CliError;
+use crate::machine::file_error;
 use crate::{input, output};
 use futures::StreamExt as _;
 use sched_client::v1::{BackupEnd, BackupRequest};
@@ -112,21 +113,14 @@ impl AtomicFile {
             written = self.file.as_file().sync_data();
             self.unsynced = 0;
         }
-        written.map_err(|error| self.file_error(&error))
+        written.map_err(file_error(&self.path))
     }
 
     fn finish(self) -> Result<(), CliError> {
-        let synced = self.file.as_file().sync_all();
-        synced.map_err(|error| self.file_error(&error))?;
-        let Self { path, folder, file, .. } = self;
-        let kept = file.persist_noclobber(&path).map(drop);
-        let kept = kept.map_err(|error| error.error);
-        let kept = kept.and_then(|()| File::open(&folder)?.sync_all());
-        kept.map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))
-    }
-
-    fn file_error(&self, error: &std::io::Error) -> CliError {
-        CliError::Failed(format!("{}: {error}", self.path.display()))
+        let failed = file_error(&self.path);
+        self.file.as_file().sync_all().map_err(&failed)?;
+        self.file.persist_noclobber(&self.path).map_err(|error| failed(error.error))?;
+        File::open(&self.folder).and_then(|folder| folder.sync_all()).map_err(failed)
     }
 }
 

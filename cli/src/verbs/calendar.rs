@@ -1,63 +1,70 @@
 //! Verbs on calendars.
 
-use super::{CommandContext, call_for_each, find_zone};
-use crate::args::calendar::{CalendarName, CalendarVerb, DeleteCalendarArgs, Import, SetCalendarArgs};
+use super::{CommandContext, find_zone, parse_instant_flag};
+use crate::args::calendar::{CalendarVerb, Import, SetCalendarArgs};
 use crate::error::CliError;
-use crate::flags::replace_fields_with_flags;
 use crate::view::{calendar as view, time};
 use crate::{input, output};
-use jiff::tz::TimeZone;
 use sched_client::v1;
 use sched_client::zones::SystemZones;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::Interval;
 use sched_core::validate;
-use sched_document::{parse_day_range, parse_instant, parse_interval};
+use sched_document::{parse_day_range, parse_interval};
 use sched_import::calendar::{self, EventEffect, SkippedEntry};
 
 /// Maximum number of entries that are named when a file is not read completely.
 const SKIPPED_ENTRIES_PRINTED_MAX: usize = 20;
 
 pub(super) async fn run_calendar_command(cluster: &CommandContext, verb: &CalendarVerb) -> Result<(), CliError> {
+    let (client, namespace) = (&cluster.client, cluster.global.namespace().to_owned());
     match verb {
         CalendarVerb::Set(args) => set(cluster, args).await,
         CalendarVerb::Import(args) => import(cluster, args).await,
-        CalendarVerb::Get(args) => get(cluster, args).await,
-        CalendarVerb::List => list(cluster).await,
-        CalendarVerb::Delete(args) => delete(cluster, args).await,
+        CalendarVerb::Get { name } => {
+            cluster.print(&client.calendar(&namespace, name).await?, view::format_calendar_details)
+        }
+        CalendarVerb::List => {
+            let calendars = client.call(v1::ListCalendarsRequest { namespace }).await?.calendars;
+            cluster.print(&calendars[..], view::format_calendar_table)
+        }
+        CalendarVerb::Delete { names } => {
+            let request = |name: &str| v1::DeleteCalendarRequest {
+                request: None,
+                namespace: namespace.clone(),
+                name: name.to_owned(),
+                generation: None,
+            };
+            cluster.call_for_each(names.iter().map(|name| (name, request(name)))).await.1
+        }
     }
-}
-
-/// Returns the zone data, and the zone that the flags name.
-fn resolve_zone(zones: &SystemZones, tz: Option<&str>) -> Result<(String, TimeZone), CliError> {
-    let name = tz.unwrap_or("UTC");
-    Ok((name.to_owned(), find_zone(zones, name)?))
 }
 
 async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), CliError> {
-    let (name, zone) = resolve_zone(&SystemZones::open(), args.change.tz.as_deref())?;
+    let name = args.change.tz.as_deref().unwrap_or("UTC");
+    let zone = find_zone(&SystemZones::open(), name)?;
     let (mut days, mut intervals) = (Vec::new(), Vec::new());
     for text in &args.day {
-        days.extend(parse_day_range(text).map_err(flag_error("--day"))?);
+        days.extend(parse_day_range(text).map_err(CliError::usage_of("--day"))?);
     }
     for text in &args.interval {
-        intervals.push(parse_interval(text, &zone).map_err(flag_error("--interval"))?);
+        intervals.push(parse_interval(text, &zone).map_err(CliError::usage_of("--interval"))?);
     }
-    let spec = CalendarSpec::new(args.change.description.clone(), name, days, intervals);
+    let spec = CalendarSpec::new(args.change.description.clone(), name.to_owned(), days, intervals);
     save_calendar(cluster, &args.name, &spec).await
 }
 
 async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let zones = SystemZones::open();
     // Flags are checked before the file is read, although its zone may be another one.
-    let (given, local) = resolve_zone(&zones, args.change.tz.as_deref())?;
-    parse_open_times(&args.open, &given, &zones)?;
+    let given = args.change.tz.as_deref().unwrap_or("UTC");
+    find_zone(&zones, given)?;
+    parse_open_times(&args.open, given, &zones)?;
     let Some(file) = &args.file else {
         return import_from_url(cluster, args).await;
     };
     let at = |flag: &str, text: &Option<String>, default_ms: i64| match text {
-        Some(text) => parse_instant(text, Some(&local))
-            .map_err(|what| CliError::Usage(replace_fields_with_flags(&format!("{flag}: {what}")))),
+        Some(text) => parse_instant_flag(flag, text, Some(given)),
         None => Ok(time::now().plus_millis(default_ms)),
     };
     let from = at("--from", &args.from, -calendar::RETENTION_MS)?;
@@ -81,16 +88,14 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     report_skipped_entries(&file, &events.left_out, args.strict)?;
     let effect = if args.invert { EventEffect::Open } else { EventEffect::Close };
     let open = parse_open_times(&args.open, &events.zone, &zones)?;
-    let spec =
-        events.to_calendar(effect, &open, &zones).map_err(|problem| CliError::Usage(format!("{file}: {problem}")))?;
+    let spec = events.to_calendar(effect, &open, &zones).map_err(CliError::usage_of(&file))?;
     let spec = CalendarSpec { description: args.change.description.clone(), ..spec };
     save_calendar(cluster, &args.name, &spec).await?;
     if events.assumes_utc {
-        let warning = "the file names no time zone, so days and local times are in UTC; --tz sets another";
-        output::print_message(&format!("schedcli: warning: {warning}"));
+        output::print_warning("the file names no time zone, so days and local times are in UTC; --tz sets another");
     }
     if spec.entry_count() == 0 {
-        output::print_message(&format!("schedcli: warning: the calendar closes no time from {from} to {until}"));
+        output::print_warning(&format!("the calendar closes no time from {from} to {until}"));
     }
     output::print_hint(&format!("{} events, recurring ones up to {until}, in time zone {}", events.count, events.zone));
     Ok(())
@@ -120,12 +125,7 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
 
 /// Reads times that stay open.
 fn parse_open_times(texts: &[String], zone_name: &str, zones: &SystemZones) -> Result<Vec<Interval>, CliError> {
-    sched_document::parse_open_times(texts, zone_name, zones).map_err(flag_error("--open"))
-}
-
-/// Prefixes an error about a value with its flag.
-fn flag_error(flag: &str) -> impl Fn(String) -> CliError {
-    move |problem| CliError::Usage(format!("{flag}: {problem}"))
+    sched_document::parse_open_times(texts, zone_name, zones).map_err(CliError::usage_of("--open"))
 }
 
 /// Lists the entries that were not read, or refuses the file because of them.
@@ -151,33 +151,7 @@ async fn save_calendar(cluster: &CommandContext, name: &str, spec: &CalendarSpec
     let namespace = cluster.global.namespace();
     let handle = cluster.client.set_calendar(namespace, name, spec, None).await?;
     for warning in &handle.warnings {
-        output::print_message(&format!("schedcli: warning: {warning}"));
+        output::print_warning(warning);
     }
     cluster.print(&handle, view::format_changed_calendar)
-}
-
-async fn get(cluster: &CommandContext, args: &CalendarName) -> Result<(), CliError> {
-    let calendar = cluster.client.calendar(cluster.global.namespace(), &args.name).await?;
-    cluster.print(&calendar, view::format_calendar_details)
-}
-
-async fn list(cluster: &CommandContext) -> Result<(), CliError> {
-    let namespace = cluster.global.namespace().to_owned();
-    let calendars = cluster.client.call(v1::ListCalendarsRequest { namespace }).await?.calendars;
-    cluster.print(&calendars, |calendars| view::format_calendar_table(calendars))
-}
-
-async fn delete(cluster: &CommandContext, args: &DeleteCalendarArgs) -> Result<(), CliError> {
-    let (client, namespace) = (&cluster.client, cluster.global.namespace());
-    let names = args.names.iter().map(|name| (name.as_str(), name.as_str()));
-    let one = |name: &str| {
-        client.call(v1::DeleteCalendarRequest {
-            request: None,
-            namespace: namespace.to_owned(),
-            name: name.to_owned(),
-            generation: None,
-        })
-    };
-    let (_, outcome) = call_for_each(names, one).await;
-    outcome
 }

@@ -1,7 +1,7 @@
 //! Verbs on the scheduler as a whole.
 
-use super::{CommandContext, ask_yes_no, fetch_list, require_terminal};
-use crate::args::{ClearSpool, Paging, Shutdown};
+use super::{CommandContext, confirm, fetch_list, require_terminal};
+use crate::args::Paging;
 use crate::error::{CliError, REFUSED};
 use crate::{output, view};
 use sched_client::v1;
@@ -20,7 +20,7 @@ pub(super) async fn status(cluster: &CommandContext) -> Result<(), CliError> {
 
 pub(super) async fn nodes(cluster: &CommandContext) -> Result<(), CliError> {
     let reply = cluster.client.call(v1::NodesRequest {}).await?;
-    cluster.print(&reply.nodes, |nodes| view::format_node_table(nodes))?;
+    cluster.print(&reply.nodes[..], view::format_node_table)?;
     warn_if_unconfirmed(reply.confirmed);
     Ok(())
 }
@@ -33,26 +33,21 @@ fn warn_if_unconfirmed(confirmed: bool) {
 
 pub(super) async fn show_spool(cluster: &CommandContext, paging: &Paging) -> Result<(), CliError> {
     let ops = fetch_list(cluster, v1::ShowSpoolRequest::default(), paging, |_| true).await?;
-    cluster.print(&ops, |ops| view::format_spool_table(ops))
+    cluster.print(&ops[..], view::format_spool_table)
 }
 
-pub(super) async fn clear_spool(cluster: &CommandContext, args: &ClearSpool) -> Result<(), CliError> {
-    if !args.yes && !confirm_clear_spool(cluster).await? {
-        output::print_message("schedcli: nothing was removed");
-        return Err(CliError::AlreadyReported(REFUSED));
+pub(super) async fn clear_spool(cluster: &CommandContext, is_confirmed: bool) -> Result<(), CliError> {
+    if !is_confirmed {
+        require_terminal("clear-spool removes accepted operations for good")?;
+        let spooled = cluster.client.confirmed_status().await?.spooled;
+        confirm(&format!("Remove all {spooled} operations from the spool for good?"), "nothing was removed")?;
     }
     let cleared = cluster.client.call(v1::ClearSpoolRequest::default()).await?;
     cluster.print(&cleared, |cleared| format!("{} operations removed\n", cleared.removed))
 }
 
-async fn confirm_clear_spool(cluster: &CommandContext) -> Result<bool, CliError> {
-    require_terminal("clear-spool removes accepted operations for good")?;
-    let spooled = cluster.client.confirmed_status().await?.spooled;
-    ask_yes_no(&format!("Remove all {spooled} operations from the spool for good?"))
-}
-
-pub(super) async fn shutdown(cluster: &CommandContext, args: &Shutdown) -> Result<(), CliError> {
-    cluster.client.shutdown(&args.message).await?;
+pub(super) async fn shutdown(cluster: &CommandContext, message: &str) -> Result<(), CliError> {
+    cluster.client.shutdown(message).await?;
     print_scheduler_state(cluster, "SHUTDOWN")
 }
 

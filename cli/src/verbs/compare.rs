@@ -22,12 +22,12 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
         SourceSystem::Systemd => "systemd",
         _ => return Err(CliError::usage("--compare: works only for crontab and systemd")),
     };
-    let file = match log.as_os_str() == "-" {
+    let reader: Box<dyn BufRead> = match log.as_os_str() == "-" {
         true if args.paths.iter().any(|path| path == log) => {
             return Err(failed("standard input cannot have both the jobs and the log".to_owned()));
         }
-        true => None,
-        false => Some(std::fs::File::open(log).map_err(|error| failed(error.to_string()))?),
+        true => Box::new(BufReader::new(io::stdin())),
+        false => Box::new(BufReader::new(std::fs::File::open(log).map_err(|error| failed(error.to_string()))?)),
     };
     let jobs = import::read_jobs(args)?;
     let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
@@ -36,11 +36,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     // The log of a single host needs no name.
     let host = machine::host_name(args).unwrap_or_default();
     let mut comparer = LogComparer::new(&jobs, &host, &context);
-    let read = match file {
-        Some(file) => read_log(BufReader::new(file), &mut comparer),
-        None => read_log(io::stdin().lock(), &mut comparer),
-    };
-    read.map_err(|error| failed(error.to_string()))?;
+    read_log(reader, &mut comparer).map_err(|error| failed(error.to_string()))?;
     let comparison = comparer.finish().map_err(failed)?;
     output::print_data(global.output, &comparison, |comparison| format_comparison(comparison, system, &zone))
 }

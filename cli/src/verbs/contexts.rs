@@ -6,8 +6,7 @@ use crate::args::access::ContextVerb;
 use crate::error::CliError;
 use crate::output;
 use crate::view::access::{self as view, ContextView};
-use sched_client::ClientError;
-use sched_trust::{ClusterLogin, Fingerprint, SavedClusterLogins, TrustError, paths};
+use sched_trust::{ClusterLogin, Fingerprint, SavedClusterLogins, paths};
 use std::path::{Path, PathBuf};
 
 pub(super) fn run_context_command(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
@@ -49,9 +48,7 @@ pub(super) fn print_contexts(global: &GlobalOptions, file: &Path) -> Result<(), 
 /// Returns the file with the user's contexts.
 pub(super) fn contexts_path() -> Result<PathBuf, CliError> {
     let file = paths::contexts_file_path(&env_var);
-    file.ok_or_else(|| {
-        CliError::Usage("there is no home folder for the contexts; set HOME or XDG_CONFIG_HOME".to_owned())
-    })
+    file.ok_or_else(|| CliError::usage("there is no home folder for the contexts; set HOME or XDG_CONFIG_HOME"))
 }
 
 fn find_context(file: &Path, name: &str) -> Result<ClusterLogin, CliError> {
@@ -74,14 +71,10 @@ pub(super) fn check_can_store_login(file: &Path, name: &str, cluster: Fingerprin
 }
 
 fn read(file: &Path) -> Result<SavedClusterLogins, CliError> {
-    SavedClusterLogins::read(file).map_err(to_cli_error)
+    SavedClusterLogins::read(file).map_err(CliError::usage)
 }
 
 /// Changes the contexts.
 pub(super) fn update(file: &Path, change: impl FnOnce(&mut SavedClusterLogins)) -> Result<(), CliError> {
-    SavedClusterLogins::update(file, change).map_err(to_cli_error)
-}
-
-fn to_cli_error(error: TrustError) -> CliError {
-    ClientError::from(error).into()
+    SavedClusterLogins::update(file, change).map_err(CliError::usage)
 }

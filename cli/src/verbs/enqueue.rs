@@ -15,14 +15,13 @@ use sched_document::{Document, name};
 use sched_proto::show::{Instant, State, next_run_time};
 
 pub(super) async fn enqueue(cluster: &CommandContext, args: Enqueue) -> Result<(), CliError> {
-    match &args.file {
-        Some(file) => apply::apply(cluster, file, &args).await,
-        None => enqueue_from_flags(cluster, &args).await,
+    if let Some(file) = &args.file {
+        return apply::apply(cluster, file, &args).await;
     }
-}
-
-async fn enqueue_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<(), CliError> {
-    let submission = submission_from_flags(cluster, args)?;
+    let (zones, folder) = (SystemZones::open(), current_folder()?);
+    let context = document_context(&zones, &folder, cluster.global.namespace());
+    let submission =
+        to_submission(expand_file_references(&args.task.0, &folder)?.to_task(&context).map_err(usage_error)?);
     if args.dry_run {
         return dry_run(cluster, &submission).await;
     }
@@ -108,12 +107,4 @@ fn name_taken_message(task: &v1::Task) -> String {
     } else {
         format!("there is a task {name:?} already ({id}, {state}); to change it: schedcli update {name} …")
     }
-}
-
-/// Turns the flags into a task, checking all of them before anything is sent.
-fn submission_from_flags(cluster: &CommandContext, args: &Enqueue) -> Result<Submission, CliError> {
-    let (zones, folder) = (SystemZones::open(), current_folder()?);
-    let context = document_context(&zones, &folder, cluster.global.namespace());
-    let task = expand_file_references(&args.task.0, &folder)?.to_task(&context).map_err(usage_error)?;
-    Ok(to_submission(task))
 }

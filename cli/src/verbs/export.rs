@@ -9,11 +9,11 @@ use crate::view::time::now;
 use sched_client::{ClientError, v1};
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
-use sched_core::task::{ScheduleKind, TaskSpec, TaskState};
+use sched_core::task::{ScheduleKind, TaskSpec};
 use sched_core::{Rejection, TaskId};
 use sched_document::{Document, name};
-use sched_proto::convert::to_wire;
 use sched_proto::show::decode_task_spec;
+use sched_proto::v1::TaskState;
 use std::collections::BTreeSet;
 
 /// States of tasks that have not ended.
@@ -69,7 +69,7 @@ fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
     for (task, spec) in tasks.iter().zip(specs) {
         let warn = |problem: &str| {
             let called = spec.name.clone().unwrap_or_else(|| task.id.to_string());
-            output::print_message(&output::escape_controls(&format!("schedcli: warning: task {called} {problem}")));
+            output::print_warning(&format!("task {called} {problem}"));
         };
         let runs_once = ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot;
         if task.ended_at_unix_ms.is_some() || runs_once && task.newest_run > 0 {
@@ -97,7 +97,7 @@ pub(super) async fn fetch_active_tasks(
     let request = v1::ListTasksRequest {
         namespace: cluster.global.namespace.clone(),
         labels: labels.iter().cloned().collect(),
-        states: ACTIVE_STATES.map(|state| to_wire::task_state(state).into()).to_vec(),
+        states: ACTIVE_STATES.map(i32::from).to_vec(),
         ..Default::default()
     };
     cluster.client.list_all(request).await
@@ -106,8 +106,8 @@ pub(super) async fn fetch_active_tasks(
 /// Reads tasks by id or name, each once.
 async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v1::Task>, ClientError> {
     let mut tasks: Vec<v1::Task> = Vec::with_capacity(words.len());
-    for (_, task) in cluster.task_refs(words) {
-        let task = cluster.client.task(&task).await?.task.unwrap_or_default();
+    for word in words {
+        let task = cluster.client.task(&cluster.task_ref(word)).await?.task.unwrap_or_default();
         if !tasks.iter().any(|known| known.id == task.id) {
             tasks.push(task);
         }
@@ -125,6 +125,7 @@ async fn replace_parent_ids_with_names(
     let Schedule::After { parents, .. } = &mut spec.schedule else {
         return Ok(spec);
     };
+    let invalid = |problem: String| Rejection::invalid(name::SCHEDULE_AFTER, problem);
     for parent in parents {
         let TaskRef::Id(TaskId(id)) = *parent else {
             continue;
@@ -134,14 +135,14 @@ async fn replace_parent_ids_with_names(
             Some(task) => Some(task),
             None => match cluster.client.task(parent).await {
                 Err(error) if error.is_not_found() => {
-                    return Err(Rejection::invalid(name::SCHEDULE_AFTER, format!("task {id} no longer exists")).into());
+                    return Err(invalid(format!("task {id} no longer exists")).into());
                 }
                 reply => reply?.task,
             },
         };
         let named = task.as_ref().and_then(decode_task_spec);
         let named = named.and_then(|spec| Some((spec.namespace, spec.name?)));
-        let invalid = |problem: String| Rejection::invalid(name::SCHEDULE_AFTER, problem);
+
         let (namespace, name) = named.ok_or_else(|| {
             let advice = format!("schedcli update {id} --name NAME");
             invalid(format!("task {id} has no name; give it one: {advice}"))

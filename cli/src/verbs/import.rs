@@ -4,9 +4,9 @@ use super::next::format_occurrences;
 use super::tokens::shell_quote;
 use super::{CommandContext, apply, document_context, find_zone, parse_instant_flag};
 use crate::args::{
-    Format, GlobalOptions, Import, KubernetesJobRunMode, NextOccurrencesArgs, PruneSelector, SourceSystem,
+    Format, GlobalOptions, Import, KubernetesJobRunMode, NextOccurrencesArgs, PruneSelector, SourceSystem, value_name,
 };
-use crate::error::{CliError, REFUSED};
+use crate::error::CliError;
 use crate::flags::usage_error;
 use crate::table::Table;
 use crate::view::time::{format_in_zone, localize_instants, now};
@@ -66,14 +66,13 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     }
     let documents = to_documents(&jobs);
     if documents.is_empty() {
-        output::print_message("schedcli: no job can be imported");
-        return Err(CliError::AlreadyReported(REFUSED));
+        return Err(CliError::Failed("no job can be imported".to_owned()));
     }
     let invalid = jobs.iter().filter(|job| args.prune && job.is_invalid);
     if let Some(job) = invalid.clone().find(|job| spool_user(job).is_none()) {
         return Err(CliError::Usage(format!(
             "--prune: {} is invalid, so its task could be dequeued by mistake; correct or delete it. Nothing has changed",
-            output::escape_controls(&job.source)
+            job.source
         )));
     }
     let without_task = jobs.iter().filter(|job| job.task.is_none());
@@ -85,7 +84,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
         spared_prefixes: invalid
             .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
             .collect(),
-        prune: args.prune.then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), system_name(args.system).to_owned())),
+        prune: args.prune.then(|| PruneSelector::Label(IMPORT_LABEL.to_owned(), value_name(args.system))),
         wait: false,
     };
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
@@ -133,20 +132,10 @@ fn to_documents(jobs: &[Job]) -> Vec<Document> {
         .collect()
 }
 
-fn system_name(system: SourceSystem) -> &'static str {
-    match system {
-        SourceSystem::Crontab => "crontab",
-        SourceSystem::Systemd => "systemd",
-        SourceSystem::Kubernetes => "kubernetes",
-        SourceSystem::Dkron => "dkron",
-        SourceSystem::Quartz => "quartz",
-    }
-}
-
 pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     let dialect = match &args.from {
         Some(_) if args.system != SourceSystem::Crontab => {
-            return Err(CliError::Usage("--from: means something only for crontabs".to_owned()));
+            return Err(CliError::usage("--from: means something only for crontabs"));
         }
         Some(from) => from.parse().map_err(CliError::Usage)?,
         None if args.system == SourceSystem::Crontab => detect_cron_dialect()?,
@@ -154,7 +143,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     };
     let carrier = match args.carrier {
         Some(_) if args.system != SourceSystem::Kubernetes => {
-            return Err(CliError::Usage("--as: means something only for kubernetes".to_owned()));
+            return Err(CliError::usage("--as: means something only for kubernetes"));
         }
         Some(KubernetesJobRunMode::Container) => CronJobAction::Container,
         Some(KubernetesJobRunMode::Job) | None => CronJobAction::Job,
@@ -168,15 +157,14 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         None => system_zone_name()?,
     };
     let context = Context { zones: &zones, zone: &zone, now: now() };
-    let mut jobs = match args.system {
-        SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context).map_err(CliError::Usage)?,
-        SourceSystem::Systemd => sched_import::import_systemd(&files, &context).map_err(CliError::Usage)?,
-        SourceSystem::Kubernetes => {
-            sched_import::import_kubernetes(&files, carrier, &context).map_err(CliError::Usage)?
-        }
-        SourceSystem::Dkron => sched_import::import_dkron(&files, &context).map_err(CliError::Usage)?,
-        SourceSystem::Quartz => sched_import::import_quartz(&files, &context).map_err(CliError::Usage)?,
+    let imported = match args.system {
+        SourceSystem::Crontab => sched_import::import_crontabs(&files, dialect, &context),
+        SourceSystem::Systemd => sched_import::import_systemd(&files, &context),
+        SourceSystem::Kubernetes => sched_import::import_kubernetes(&files, carrier, &context),
+        SourceSystem::Dkron => sched_import::import_dkron(&files, &context),
+        SourceSystem::Quartz => sched_import::import_quartz(&files, &context),
     };
+    let mut jobs = imported.map_err(CliError::Usage)?;
     sched_import::skip_taken_over_timers(&mut jobs, &files);
     // Tasks travel as documents. One that cannot be read back must not stop the others.
     for job in &mut jobs {
@@ -186,7 +174,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
         }
     }
     if jobs.is_empty() && !args.take_over {
-        let what = format!("no job of {} in {} files", system_name(args.system), files.len());
+        let what = format!("no job of {} in {} files", value_name(args.system), files.len());
         return Err(CliError::Usage(what));
     }
     let required: Vec<String> = args.require.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -208,7 +196,7 @@ fn detect_cron_dialect() -> Result<Dialect, CliError> {
     if Path::new(SYSTEMD_CRON_GENERATOR).exists() {
         let what = "--from: systemd-cron reads the crontabs of this machine, and starts some jobs at other times than any cron; see what it \
                     does with `systemctl list-timers`, or use --from debian for what the lines mean to Debian's cron";
-        return Err(CliError::Usage(what.to_owned()));
+        return Err(CliError::usage(what));
     }
     let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
     let lines = release.lines().filter_map(|line| line.strip_prefix("ID=").or(line.strip_prefix("ID_LIKE=")));
@@ -221,15 +209,15 @@ fn detect_cron_dialect() -> Result<Dialect, CliError> {
         }
     }
     let what = "--from: which cron reads the crontabs? This system is unknown; expected debian, cronie or busybox";
-    Err(CliError::Usage(what.to_owned()))
+    Err(CliError::usage(what))
 }
 
 /// Returns the zone of `TZ`, or else of this machine. It never guesses, because jobs would start hours off.
 pub(super) fn system_zone_name() -> Result<String, CliError> {
     let is_set = std::env::var_os("TZ").is_some() || Path::new("/etc/localtime").exists();
     match jiff::tz::TimeZone::system().iana_name() {
-        None if is_set => Err(CliError::Usage(
-            "--tz: the time zone of this machine has no known name; give one, for example Europe/Zurich".to_owned(),
+        None if is_set => Err(CliError::usage(
+            "--tz: the time zone of this machine has no known name; give one, for example Europe/Zurich",
         )),
         None | Some("Etc/UTC") => Ok("UTC".to_owned()),
         Some(name) => Ok(name.to_owned()),
@@ -367,11 +355,10 @@ impl ExpressionExplanation {
         let there = if self.there == self.here {
             String::new()
         } else {
-            format!("there:\n{}", format_occurrences(&self.there, format, zone))
+            format!("there:\n{}here:\n", format_occurrences(&self.there, format, zone))
         };
-        let here = if there.is_empty() { "" } else { "here:\n" };
         format!(
-            "{}\nhere: {}\n{there}{here}{}{}",
+            "{}\nhere: {}\n{there}{}{}",
             self.meaning,
             self.schedule,
             format_occurrences(&self.here, format, zone),

@@ -22,13 +22,9 @@ pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), C
     let hosts = login_addresses(global, args);
     let name = global.context.clone().unwrap_or_else(|| default_context_name(&hosts[0]));
     validate::validate_name("--context", &name).map_err(CliError::usage)?;
-    let admin = match &args.data_dir {
-        Some(_) => Some(admin_name(args)?),
-        None => None,
-    };
-    let credentials = match &args.data_dir {
-        Some(folder) => credentials_from_data_dir(folder)?,
-        None => read_one_time_token()?.into(),
+    let (admin, credentials) = match &args.data_dir {
+        Some(folder) => (Some(admin_name(args)?), credentials_from_data_dir(folder)?),
+        None => (None, read_one_time_token()?.into()),
     };
     let given = credentials.token().map_err(ClientError::from)?;
     contexts::check_can_store_login(&file, &name, given.cluster)?;
@@ -105,7 +101,7 @@ fn admin_name(args: &Login) -> Result<String, CliError> {
 fn first_nonempty_name(mut names: impl Iterator<Item = String>) -> Result<String, CliError> {
     names.find(|name| !name.is_empty()).ok_or_else(|| {
         let problem = "--name: is needed, because neither USER nor LOGNAME is set; expected your name, for example ann";
-        CliError::Usage(problem.to_owned())
+        CliError::usage(problem)
     })
 }
 

@@ -1,13 +1,13 @@
 //! The verbs below `cluster`, and changes of the membership.
 
 use super::{CommandContext, backup, trust};
-use crate::args::{ClusterVerb, ReplaceNodeArgs};
+use crate::args::ClusterVerb;
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::{Client, ClientError, v1};
 use sched_proto::convert::failure;
 use sched_proto::v1::change_members_request::Change;
-use sched_proto::v1::{FailureKind, HandOver, Node, NodeRole, NodesReply, ReplaceMember};
+use sched_proto::v1::{FailureKind, HandOver, Node, NodeRole, ReplaceMember};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -20,46 +20,43 @@ pub(super) async fn run_cluster_command(
     verb: &ClusterVerb,
     patience: Duration,
 ) -> Result<(), CliError> {
-    let reply = match verb {
-        ClusterVerb::Promote(of) => {
-            let node = wait_for_node(cluster, &of.node, patience).await?;
-            change_after_catch_up(cluster, Change::Promote(node), node, patience).await?
-        }
-        ClusterVerb::Demote(of) => {
-            let node = find_node(cluster, &of.node).await?;
-            change_members(&cluster.client, Change::Demote(node)).await?
-        }
-        ClusterVerb::Remove(of) => {
-            let node = find_node(cluster, &of.node).await?;
-            change_members(&cluster.client, Change::Remove(node)).await?
-        }
-        ClusterVerb::Replace(ReplaceNodeArgs { old, new }) => {
-            let (old, new) = (find_node(cluster, old).await?, wait_for_node(cluster, new, patience).await?);
-            change_after_catch_up(cluster, Change::Replace(ReplaceMember { old, new }), new, patience).await?
-        }
-        ClusterVerb::HandOver => transfer_leadership(cluster, patience).await?,
+    let client = &cluster.client;
+    let find_node = |word| wait_for_node(cluster, word, Duration::ZERO);
+    let change = match verb {
+        ClusterVerb::Promote(of) => Change::Promote(wait_for_node(cluster, &of.node, patience).await?),
+        ClusterVerb::Demote(of) => Change::Demote(find_node(&of.node).await?),
+        ClusterVerb::Remove(of) => Change::Remove(find_node(&of.node).await?),
+        ClusterVerb::Replace { old, new } => Change::Replace(ReplaceMember {
+            old: find_node(old).await?,
+            new: wait_for_node(cluster, new, patience).await?,
+        }),
+        // The call names the current leader, so that a retry after a lost reply does not transfer leadership again.
+        ClusterVerb::HandOver => Change::HandOver(HandOver {
+            from: retry_while_not_ready("for a leader", patience, || find_leader(client)).await?,
+        }),
         ClusterVerb::Nodes => return super::cluster::nodes(cluster).await,
         ClusterVerb::ResetClock => return super::cluster::reset_clock(cluster).await,
         ClusterVerb::Keys => {
-            return trust::show_cluster_keys(cluster, cluster.client.call(v1::GetTrustRequest {}).await?);
+            return cluster.print(&client.call(v1::GetTrustRequest {}).await?, view::access::format_cluster_keys);
         }
         ClusterVerb::RotateKey(args) => return trust::rotate_cluster_key(cluster, args).await,
         ClusterVerb::Backup(args) => return backup::back_up(cluster, args).await,
         ClusterVerb::Upgrade => return upgrade(cluster, patience).await,
     };
-    cluster.print(&reply.nodes, |nodes| view::format_node_table(nodes))
+    let send = || client.call(v1::ChangeMembersRequest { change: Some(change) });
+    let reply = match change {
+        Change::Promote(new) | Change::Replace(ReplaceMember { new, .. }) => {
+            retry_while_not_ready(&format!("for node {new} to catch up"), patience, send).await?
+        }
+        _ => send().await?,
+    };
+    cluster.print(&reply.nodes[..], view::format_node_table)
 }
 
 async fn upgrade(cluster: &CommandContext, patience: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
     // The leader asks the nodes for their releases once a second, so it may not know the release of a node that was just restarted.
-    let reply =
-        retry_while_not_ready(
-            "for the nodes",
-            patience,
-            || async move { client.call(v1::UpgradeRequest::default()).await },
-        )
-        .await?;
+    let reply = retry_while_not_ready("for the nodes", patience, || client.call(v1::UpgradeRequest::default())).await?;
     let level = reply.level;
     cluster.print(&BTreeMap::from([("level", level)]), |_| {
         if reply.raised {
@@ -70,13 +67,8 @@ async fn upgrade(cluster: &CommandContext, patience: Duration) -> Result<(), Cli
     })
 }
 
-/// Finds a node by its number, name or address.
-async fn find_node(cluster: &CommandContext, word: &str) -> Result<u64, CliError> {
-    wait_for_node(cluster, word, Duration::ZERO).await
-}
-
-/// Like [`find_node`], but waits up to `patience` for a node that was just started. A mistyped name looks the same, so a message is printed at
-/// once.
+/// Finds a node by its number, name or address, and waits up to `patience` for one that was just started. A mistyped name looks the same,
+/// so a message is printed at once.
 async fn wait_for_node(cluster: &CommandContext, word: &str, patience: Duration) -> Result<u64, CliError> {
     if let Ok(node) = word.parse() {
         return Ok(node);
@@ -109,13 +101,6 @@ async fn wait_for_node(cluster: &CommandContext, word: &str, patience: Duration)
     }
 }
 
-/// Names the current leader in the call, so that a repetition after a lost answer does not transfer leadership again.
-async fn transfer_leadership(cluster: &CommandContext, patience: Duration) -> Result<NodesReply, ClientError> {
-    let client = &cluster.client;
-    let from = retry_while_not_ready("for a leader", patience, || find_leader(client)).await?;
-    change_members(client, Change::HandOver(HandOver { from })).await
-}
-
 async fn find_leader(client: &Client) -> Result<u64, ClientError> {
     let nodes = client.confirmed_status().await?.nodes;
     let leader = nodes.iter().find(|node| node.role() == NodeRole::Leader);
@@ -123,18 +108,6 @@ async fn find_leader(client: &Client) -> Result<u64, ClientError> {
         let problem = "no node leads; an election may be in progress";
         ClientError::Refused(failure(FailureKind::WrongState, problem))
     })
-}
-
-/// Changes the members once this one has caught up.
-async fn change_after_catch_up(
-    cluster: &CommandContext,
-    change: Change,
-    node: u64,
-    patience: Duration,
-) -> Result<NodesReply, ClientError> {
-    let client = &cluster.client;
-    let what = format!("for node {node} to catch up");
-    retry_while_not_ready(&what, patience, || async move { change_members(client, change).await }).await
 }
 
 /// Repeats a call for up to `patience` while there is no leader, a member is behind, or the leader has not heard from it.
@@ -157,8 +130,4 @@ async fn retry_while_not_ready<T, F: Future<Output = Result<T, ClientError>>>(
             done => return done,
         }
     }
-}
-
-async fn change_members(client: &Client, change: Change) -> Result<NodesReply, ClientError> {
-    client.call(v1::ChangeMembersRequest { change: Some(change) }).await
 }

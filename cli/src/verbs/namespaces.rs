@@ -1,7 +1,7 @@
 //! Verbs on the rules of namespaces.
 
 use super::update::is_conflict;
-use super::{CommandContext, call_for_each, validate_names};
+use super::{CommandContext, validate_names};
 use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
 use crate::flags::parse_integer;
@@ -18,26 +18,23 @@ const CONFLICT_RETRIES_MAX: usize = 5;
 pub(super) async fn run_namespace_command(cluster: &CommandContext, verb: &NamespaceVerb) -> Result<(), CliError> {
     match verb {
         NamespaceVerb::Set(args) => set(cluster, args).await,
-        NamespaceVerb::List => list(cluster).await,
+        NamespaceVerb::List => {
+            let namespaces = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
+            cluster.print(&namespaces[..], view::format_namespace_table)
+        }
         NamespaceVerb::Delete { names } => {
-            let client = &cluster.client;
-            let named = names.iter().map(|name| (name.as_str(), name.as_str()));
-            let one = |name: &str| {
-                let name = name.to_owned();
-                async move { client.call(v1::DeleteNamespaceRequest { request: None, name }).await }
-            };
-            call_for_each(named, one).await.1
+            let requests =
+                names.iter().map(|name| (name, v1::DeleteNamespaceRequest { request: None, name: name.clone() }));
+            cluster.call_for_each(requests).await.1
         }
     }
 }
 
-async fn list(cluster: &CommandContext) -> Result<(), CliError> {
-    let namespaces = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
-    cluster.print(&namespaces, |namespaces| view::format_namespace_table(namespaces))
-}
-
 async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliError> {
-    let change = RulesChange::from_args(args)?;
+    // Check all flags before anything is sent.
+    validate_names("name", [&args.name])?;
+    validate_names("--notify", &args.notify)?;
+    apply_flags(args, Default::default())?;
     for attempt in 1.. {
         let known = cluster.client.call(v1::ListNamespacesRequest {}).await?.namespaces;
         let named = |name: &str| known.iter().find(|namespace| namespace.name == name);
@@ -45,14 +42,15 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
         let generation = own.map_or(0, |own| own.generation);
         // Until now, a namespace without rules has followed `default`. It begins with these.
         let rules_of = |namespace: &v1::Namespace| namespace.rules.clone().unwrap_or_default();
-        let rules = change.apply(match (own, named(DEFAULT_NAMESPACE)) {
+        let old = match (own, named(DEFAULT_NAMESPACE)) {
             (Some(own), _) => rules_of(own),
             (None, Some(default)) => {
                 let rules = rules_from_wire(rules_of(default)).map_err(ClientError::Invalid)?;
                 rules_to_wire(&rules.into_inherited())
             }
             (None, None) => rules_to_wire(&NamespaceRules::default()),
-        });
+        };
+        let rules = apply_flags(args, old)?;
         let set = cluster.client.set_namespace(&args.name, rules.clone(), Some(generation));
         match set.await {
             Err(error) if attempt < CONFLICT_RETRIES_MAX && is_conflict(&error) => {}
@@ -60,7 +58,7 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
                 let generation = generation?;
                 warn_of_shared_users(&args.name, &rules, &known);
                 let now = v1::Namespace { name: args.name.clone(), rules: Some(rules), generation };
-                return cluster.print(&now, |now| view::format_namespace_table(std::slice::from_ref(now)));
+                return cluster.print_one(&now, view::format_namespace_table);
             }
         }
     }
@@ -73,73 +71,40 @@ fn warn_of_shared_users(name: &str, rules: &v1::NamespaceRules, known: &[v1::Nam
     for other in known.iter().filter(|other| other.name != name) {
         let both = users(rules).zip(other.rules.as_ref().and_then(users));
         if let Some(shared) = both.and_then(|(own, others)| own.overlap(&others)) {
-            crate::output::print_message(&format!(
-                "schedcli: warning: namespace {:?} also allows the users {shared}; commands of one user can read each other's files and secrets",
+            crate::output::print_warning(&format!(
+                "namespace {:?} also allows the users {shared}; commands of one user can read each other's files and secrets",
                 other.name
             ));
         }
     }
 }
 
-/// New values for some rules; `None` leaves a rule as it is.
-struct RulesChange {
-    actions: Option<Option<v1::AllowList>>,
-    users: Option<Option<v1::AllowList>>,
-    http: Option<Option<String>>,
-    mail_domains: Option<Option<v1::AllowList>>,
-    tasks_max: Option<Option<u64>>,
-    running_max: Option<Option<u64>>,
-    notify: Option<Vec<String>>,
-    images: Option<Option<v1::AllowList>>,
-}
-
-impl RulesChange {
-    /// Reads the flags, checking all of them before anything is sent.
-    fn from_args(args: &SetNamespace) -> Result<Self, CliError> {
-        validate_names("name", std::slice::from_ref(&args.name))?;
-        validate_names("--notify", &args.notify)?;
-        Ok(Self {
-            actions: parse_allow_list("--actions", &args.actions)?,
-            users: parse_allow_list("--users", &args.users)?.map(explicit_allow_list),
-            http: match args.http.as_deref() {
-                None => None,
-                Some("default") => Some(None),
-                Some(text) => {
-                    let read = text.parse::<EgressRule>();
-                    let reach = read.map_err(|problem| CliError::Usage(format!("--http: {problem}")))?;
-                    Some(Some(reach.to_string()))
-                }
-            },
-            mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?,
-            tasks_max: parse_limit("--tasks-max", args.tasks_max.as_deref())?,
-            running_max: parse_limit("--running-max", args.running_max.as_deref())?,
-            notify: match &args.notify[..] {
-                [] => None,
-                [word] if word == sched_core::channel::NO_CHANNEL => Some(Vec::new()),
-                names => Some(names.to_vec()),
-            },
-            images: parse_allow_list("--images", &args.images)?,
-        })
-    }
-
-    fn apply(&self, old: v1::NamespaceRules) -> v1::NamespaceRules {
-        v1::NamespaceRules {
-            actions: self.actions.clone().unwrap_or(old.actions),
-            users: self.users.clone().unwrap_or(old.users),
-            http: self.http.clone().unwrap_or(old.http),
-            mail_domains: self.mail_domains.clone().unwrap_or(old.mail_domains),
-            tasks_max: self.tasks_max.unwrap_or(old.tasks_max),
-            running_max: self.running_max.unwrap_or(old.running_max),
-            notify: self.notify.clone().unwrap_or(old.notify),
-            images: self.images.clone().unwrap_or(old.images),
-        }
-    }
+/// Returns the rules with the values of the given flags. Rules without a flag keep their old values.
+fn apply_flags(args: &SetNamespace, old: v1::NamespaceRules) -> Result<v1::NamespaceRules, CliError> {
+    Ok(v1::NamespaceRules {
+        actions: parse_allow_list("--actions", &args.actions)?.unwrap_or(old.actions),
+        users: parse_allow_list("--users", &args.users)?.map_or(old.users, explicit_allow_list),
+        http: match args.http.as_deref() {
+            None => old.http,
+            Some("default") => None,
+            Some(text) => Some(text.parse::<EgressRule>().map_err(CliError::usage_of("--http"))?.to_string()),
+        },
+        mail_domains: parse_allow_list("--mail-domains", &args.mail_domains)?.unwrap_or(old.mail_domains),
+        tasks_max: parse_limit("--tasks-max", args.tasks_max.as_deref())?.unwrap_or(old.tasks_max),
+        running_max: parse_limit("--running-max", args.running_max.as_deref())?.unwrap_or(old.running_max),
+        notify: match &args.notify[..] {
+            [] => old.notify,
+            [word] if word == sched_core::channel::NO_CHANNEL => Vec::new(),
+            names => names.to_vec(),
+        },
+        images: parse_allow_list("--images", &args.images)?.unwrap_or(old.images),
+    })
 }
 
 /// Reads a number, or the word `none`.
 fn parse_limit(flag: &str, given: Option<&str>) -> Result<Option<Option<u64>>, CliError> {
     let limit = given.map(|text| (text != "none").then(|| parse_integer(text)).transpose());
-    limit.transpose().map_err(|problem| CliError::Usage(format!("{flag}: {problem}")))
+    limit.transpose().map_err(CliError::usage_of(flag))
 }
 
 /// Reads a list of names, or one of the words `any` and `none`.

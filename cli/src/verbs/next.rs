@@ -2,7 +2,7 @@
 
 use super::{CommandContext, document_context, parse_instant_flag};
 use crate::args::{Format, NextOccurrencesArgs};
-use crate::error::{CliError, REFUSED};
+use crate::error::CliError;
 use crate::flags::usage_error;
 use crate::output;
 use crate::view::time::{format_in_zone, format_occurrence, localize_instants};
@@ -64,13 +64,10 @@ pub(super) fn print_next_occurrences(
         output::print_data(format, &times, |times| format_occurrences(times, format, zone))?;
     }
     match gave_up {
-        Some(until) => {
-            output::print_message(&format!(
-                "schedcli: no further occurrence was found up to {}; there may be one later",
-                format_in_zone(until, zone)
-            ));
-            Err(CliError::AlreadyReported(REFUSED))
-        }
+        Some(until) => Err(CliError::Failed(format!(
+            "no further occurrence was found up to {}; there may be one later",
+            format_in_zone(until, zone)
+        ))),
         None if times.is_empty() => {
             let what = format!("schedcli: {schedule} does not occur after {after}");
             output::print_message(&localize_instants(&what, zone));

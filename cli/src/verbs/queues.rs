@@ -1,7 +1,7 @@
 //! Verbs on queues.
 
 use super::CommandContext;
-use crate::args::queues::{QueuesArgs, QueuesVerb};
+use crate::args::queues::QueuesVerb;
 use crate::error::CliError;
 use crate::output;
 use crate::table::Table;
@@ -10,8 +10,8 @@ use crate::view::time::{format_duration, now};
 use sched_client::v1;
 use sched_proto::show::Instant;
 
-pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArgs) -> Result<(), CliError> {
-    let (queue, retry, done) = match args.what {
+pub(super) async fn run_queues_command(cluster: &CommandContext, verb: Option<QueuesVerb>) -> Result<(), CliError> {
+    let (queue, retry, done) = match verb {
         None => return list(cluster).await,
         Some(QueuesVerb::Retry { queue }) => (queue, true, "retried"),
         Some(QueuesVerb::Dismiss { queue }) => (queue, false, "dismissed"),
@@ -28,24 +28,25 @@ pub(super) async fn run_queues_command(cluster: &CommandContext, args: QueuesArg
 async fn list(cluster: &CommandContext) -> Result<(), CliError> {
     let request = v1::ListQueuesRequest { namespace: cluster.global.namespace.clone(), ..Default::default() };
     let queues = cluster.client.list_all(request).await?;
-    cluster.print(&queues, |queues| format_queues(queues))
+    cluster.print(&queues[..], format_queues)
 }
 
 fn format_queues(queues: &[v1::Queue]) -> String {
-    let mut table =
-        Table::new(&["QUEUE", "NAMESPACE", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "WORKERS"]);
     let age = |Instant(due)| format_duration(u64::try_from(now().millis_since(due)).unwrap_or(0));
-    for queue in queues {
-        table.add_row([
-            queue.name.clone(),
-            queue.namespace.clone(),
-            queue.scheduled.to_string(),
-            queue.waiting.to_string(),
-            queue.running.to_string(),
-            queue.failed.to_string(),
-            or_dash(queue.oldest_unix_ms.map(Instant::from).map(age)),
-            queue.workers.to_string(),
-        ]);
-    }
-    table.render()
+    Table::format(
+        ["QUEUE", "NAMESPACE", "SCHEDULED", "WAITING", "RUNNING", "FAILED", "OLDEST", "WORKERS"],
+        queues,
+        |queue| {
+            [
+                queue.name.clone(),
+                queue.namespace.clone(),
+                queue.scheduled.to_string(),
+                queue.waiting.to_string(),
+                queue.running.to_string(),
+                queue.failed.to_string(),
+                or_dash(queue.oldest_unix_ms.map(Instant::from).map(age)),
+                queue.workers.to_string(),
+            ]
+        },
+    )
 }

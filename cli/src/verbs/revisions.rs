@@ -17,7 +17,7 @@ pub(super) async fn show_revisions(cluster: &CommandContext, args: &RevisionsArg
     let revisions = fetch_revisions(cluster, &cluster.task_ref(&args.task)).await?;
     if args.revision.is_none() && args.diff.is_none() {
         let list: Vec<RevisionView> = revisions.into_iter().map(RevisionView::from).collect();
-        return cluster.print(&list, |list| format_revision_table(list));
+        return cluster.print(&list[..], format_revision_table);
     }
     let current = revisions.first().map_or(1, |revision| revision.number);
     let document = Document::from_spec(&find_revision(&revisions, args.revision.unwrap_or(current))?);
@@ -46,12 +46,10 @@ pub(super) fn find_revision(revisions: &[v1::Revision], number: u64) -> Result<T
 }
 
 fn format_revision_table(list: &[RevisionView]) -> String {
-    let mut table = Table::new(&["REVISION", "AT", "BY", "CHANGED"]);
-    for RevisionView { revision: one, .. } in list {
+    Table::format(["REVISION", "AT", "BY", "CHANGED"], list, |RevisionView { revision: one, .. }| {
         let (by, changed) = (or_dash(Some(&one.by)), or_dash(Some(one.changed.join(", "))));
-        table.add_row([one.number.to_string(), Instant::from(one.at_unix_ms).to_string(), by, changed]);
-    }
-    table.render()
+        [one.number.to_string(), Instant::from(one.at_unix_ms).to_string(), by, changed]
+    })
 }
 
 /// Writes the old items of each field after `-`, and the new ones after `+`.

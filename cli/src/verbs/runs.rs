@@ -1,11 +1,11 @@
 //! Verbs on runs.
 
 use super::order::sort_parents_first;
-use super::{CommandContext, TaskOrRun, ask_yes_no, call_for_each, fetch_list, require_terminal, to_core_run_id};
+use super::{CommandContext, TaskOrRun, confirm, fetch_list, require_terminal, to_core_run_id};
 use crate::args::{
     Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs,
 };
-use crate::error::{CliError, NOT_FOUND, REFUSED};
+use crate::error::{CliError, REFUSED};
 use crate::flags::request_field_usage_error;
 use crate::output::{self, TerminalFilter};
 use crate::view::{self, time::localize_instants};
@@ -24,9 +24,8 @@ const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
     let task = cluster.task_ref(&args.task);
     let reply = cluster.client.trigger(&task, &args.param, args.request_id.as_deref()).await?;
-    let run = reply.run;
-    let warnings = reply.warnings.clone();
-    print_run_handles(cluster, &[reply], true)?;
+    cluster.print_one(&reply, format_run_handles)?;
+    let v1::RunReply { run, warnings, .. } = reply;
     if cluster.global.output.is_human_readable()
         && let Ok(reply) = cluster.client.task(&task).await
         && let Some(spec) = reply.task.as_ref().and_then(decode_task_spec)
@@ -35,17 +34,14 @@ pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Resu
             output::print_message("schedcli: a manual run does not wait for the tasks of --needs, and gets no inputs");
         }
         for warning in warnings {
-            output::print_message(&format!("schedcli: warning: {warning}"));
+            output::print_warning(&warning);
         }
     }
     match run {
         Some(run) if args.wait => wait_for_run(cluster, to_core_run_id(run)).await,
-        None if args.wait => {
-            output::print_message(
-                "schedcli: the scheduler is shut down: the run waits in the spool until `schedcli start`",
-            );
-            Err(CliError::AlreadyReported(REFUSED))
-        }
+        None if args.wait => Err(CliError::Failed(
+            "the scheduler is shut down: the run waits in the spool until `schedcli start`".to_owned(),
+        )),
         _ => Ok(()),
     }
 }
@@ -80,16 +76,14 @@ async fn cancel_all(cluster: &CommandContext, tasks: &[String], backfills: bool)
     if let Some(run) = tasks.iter().find(|word| word.parse::<RunId>().is_ok()) {
         return Err(CliError::Usage(format!("--all: {run} is a run; expected the id or name of a task")));
     }
-    let cancel = |task| {
-        let task = Some(to_wire::task_ref(&task));
-        cluster.client.call(v1::CancelAllRequest { request: None, task, backfills })
-    };
-    let (replies, outcome) = call_for_each(cluster.task_refs(tasks), cancel).await;
+    let requests = tasks
+        .iter()
+        .map(|task| (task, v1::CancelAllRequest { request: None, task: cluster.wire_task_ref(task), backfills }));
+    let (replies, outcome) = cluster.call_for_each(requests).await;
     let runs = replies.into_iter().flat_map(|reply| reply.runs);
     let handles: Vec<v1::RunReply> = runs.map(v1::RunReply::from).collect();
-    match handles.is_empty() && outcome.is_ok() {
-        true => cluster.print(&handles, |_| String::new())?,
-        false => print_run_handles(cluster, &handles, false)?,
+    if !handles.is_empty() || outcome.is_ok() {
+        cluster.print(&handles[..], format_run_handles)?;
     }
     outcome
 }
@@ -104,8 +98,8 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
     let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
     // A task that would be refused keeps all from being backfilled.
     if has_several && !is_dry_run {
-        let check = |request| cluster.client.call(v1::BackfillRequest { dry_run: true, ..request });
-        call_for_each(requests.iter().cloned(), check).await.1?;
+        let check = |(task, request)| (task, v1::BackfillRequest { dry_run: true, ..request });
+        cluster.call_for_each(requests.iter().cloned().map(check)).await.1?;
     }
     let (mut runs, mut outcome) = (Vec::new(), Ok(()));
     for (task, request) in requests {
@@ -119,7 +113,7 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
             }
         };
         if done.left_out > 0 {
-            let (task, count) = (output::escape_controls(task), done.left_out);
+            let count = done.left_out;
             output::print_message(&format!(
                 "schedcli: {task}: occurrences left out: {count}; they have finished or have an unfinished run, and --repeat runs them too"
             ));
@@ -139,8 +133,8 @@ async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) ->
     if let [word] = words {
         return Ok(vec![word.as_str()]);
     }
-    let read = |task: TaskRef| async move { cluster.client.task(&task).await };
-    let (replies, outcome) = call_for_each(cluster.task_refs(words), read).await;
+    let requests = words.iter().map(|word| (word, v1::GetTaskRequest { task: cluster.wire_task_ref(word) }));
+    let (replies, outcome) = cluster.call_for_each(requests).await;
     outcome?;
     let (mut seen, mut names, mut specs) = (BTreeSet::new(), Vec::new(), Vec::new());
     for (word, reply) in words.iter().zip(replies) {
@@ -182,25 +176,20 @@ async fn change_runs(
         changed.extend(reply.changed.into_iter().map(v1::RunReply::from));
         for v1::RejectedRun { run, failure } in reply.rejected {
             let error = ClientError::Refused(failure.unwrap_or_default());
-            let error = CliError::About(format_run_id(run.unwrap_or_default()), Box::new(error));
-            outcome = outcome.and(Err(if runs.len() == 1 { error } else { super::report_error(&error) }));
+            let run = format_run_id(run.unwrap_or_default());
+            outcome = outcome.and(Err(super::report_item_error(run, error, runs.len() == 1)));
         }
     }
-    print_run_handles(cluster, &changed, false)?;
+    if !changed.is_empty() {
+        cluster.print(&changed[..], format_run_handles)?;
+    }
     outcome
 }
 
-fn print_run_handles(cluster: &CommandContext, handles: &[v1::RunReply], is_single: bool) -> Result<(), CliError> {
-    let table = |handles: &[v1::RunReply]| {
-        let line =
-            |handle: &v1::RunReply| format!("{}\n", handle.run.map(format_run_id).as_deref().unwrap_or("in the spool"));
-        handles.iter().map(line).collect::<String>()
-    };
-    match (handles, is_single) {
-        ([], _) => Ok(()),
-        ([handle], true) => cluster.print(handle, |handle| table(std::slice::from_ref(handle))),
-        _ => cluster.print(&handles, |handles| table(handles)),
-    }
+fn format_run_handles(handles: &[v1::RunReply]) -> String {
+    let line =
+        |handle: &v1::RunReply| format!("{}\n", handle.run.map(format_run_id).as_deref().unwrap_or("in the spool"));
+    handles.iter().map(line).collect()
 }
 
 pub(super) async fn list(cluster: &CommandContext, args: &ListRuns) -> Result<(), CliError> {
@@ -234,13 +223,14 @@ pub(super) async fn logs(cluster: &CommandContext, args: &Logs) -> Result<(), Cl
                 chunk.offset - expected
             ));
         }
-        if chunk.tail_only && expected.is_none() && !chunk.data.is_empty() {
-            output::print_message(
-                "schedcli: this is the end of the output; its worker has no more, or is out of reach",
-            );
-        }
-        if chunk.tail_only && expected.is_none() && chunk.data.is_empty() {
-            output::print_hint("no output");
+        if chunk.tail_only && expected.is_none() {
+            if chunk.data.is_empty() {
+                output::print_hint("no output");
+            } else {
+                output::print_message(
+                    "schedcli: this is the end of the output; its worker has no more, or is out of reach",
+                );
+            }
         }
         expected = Some(chunk.offset + chunk.data.len() as u64);
         match &mut filter {
@@ -267,29 +257,24 @@ pub(super) async fn list_children(
 
 async fn child_on_worker(cluster: &CommandContext, parent: RunId, worker: &str) -> Result<RunId, CliError> {
     if worker.is_empty() {
-        return Err(CliError::Usage("--worker: is empty; expected the name of a worker".to_owned()));
+        return Err(CliError::usage("--worker: is empty; expected the name of a worker"));
     }
     let child = list_children(cluster, parent, worker).await?.pop().and_then(|child| child.id);
-    child.map(to_core_run_id).ok_or_else(|| {
-        output::print_message(&format!("schedcli: run {parent} has no child on worker {worker:?}"));
-        CliError::AlreadyReported(NOT_FOUND)
-    })
+    child
+        .map(to_core_run_id)
+        .ok_or_else(|| CliError::NotFound(format!("run {parent} has no child on worker {worker:?}")))
 }
 
 async fn newest_run(cluster: &CommandContext, task: &TaskRef) -> Result<RunId, CliError> {
     let task = cluster.client.task(task).await?.task.unwrap_or_default();
     if task.newest_run == 0 {
-        output::print_message(&format!("schedcli: task {} has had no run yet", task.id));
-        return Err(CliError::AlreadyReported(NOT_FOUND));
+        return Err(CliError::NotFound(format!("task {} has had no run yet", task.id)));
     }
     Ok(RunId::new(TaskId(task.id), task.newest_run))
 }
 
 pub(super) async fn wait(cluster: &CommandContext, args: &WaitArgs) -> Result<(), CliError> {
-    let timeout = match &args.timeout {
-        Some(timeout) => Some(super::parse_duration_flag("--timeout", timeout)?),
-        None => None,
-    };
+    let timeout = args.timeout.as_ref().map(|timeout| super::parse_duration_flag("--timeout", timeout)).transpose()?;
     match cluster.resolve_task_or_run(&args.what).await? {
         TaskOrRun::Run(run) => {
             let waited = cluster.client.wait_run(run, timeout).await?;
@@ -379,7 +364,7 @@ fn check_wait_outcome(waited: &WaitOutcome, finished: bool) -> Result<(), CliErr
             _ => format!("; output: schedcli logs {name}"),
         };
         let text = format!("schedcli: run {name} is {}: {reason}{logs}", State(run.state()));
-        output::print_message(&output::escape_controls(&text));
+        output::print_message(&text);
     }
     Err(CliError::AlreadyReported(REFUSED))
 }
@@ -389,10 +374,10 @@ pub(super) async fn delete_history(cluster: &CommandContext, args: &DeleteHistor
     let request = args.request.to_message(&args.task, &scope).map_err(request_field_usage_error)?;
     if !args.yes {
         require_terminal("delete-history deletes for good")?;
-        if !ask_yes_no(&format!("Delete history of task {} for good?", output::escape_controls(&args.task)))? {
-            output::print_message("schedcli: nothing was deleted");
-            return Err(CliError::AlreadyReported(REFUSED));
-        }
+        confirm(
+            &format!("Delete history of task {} for good?", output::escape_controls(&args.task)),
+            "nothing was deleted",
+        )?;
     }
     let deleted = cluster.client.call(request).await?;
     cluster

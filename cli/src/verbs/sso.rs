@@ -1,8 +1,9 @@
 //! Verbs on identity providers. A change reads the provider, and writes it back if its generation is still the same.
 
-use super::tokens::{read_grant, role_name};
+use super::tokens::read_grant;
 use super::{CommandContext, validate_names};
 use crate::args::sso::{AllowPeople, People, SetProvider, SsoVerb};
+use crate::args::value_name;
 use crate::error::CliError;
 use crate::view::access::format_provider;
 use crate::{input, output};
@@ -29,8 +30,8 @@ pub(super) async fn run_sso_command(cluster: &CommandContext, verb: &SsoVerb) ->
 }
 
 async fn set(cluster: &CommandContext, args: &SetProvider) -> Result<(), CliError> {
-    validate_names("--issuer", std::slice::from_ref(&args.issuer))?;
-    validate_names("--client-id", std::slice::from_ref(&args.client_id))?;
+    validate_names("--issuer", [&args.issuer])?;
+    validate_names("--client-id", [&args.client_id])?;
     validate_names("--scopes", &args.scopes)?;
     let secret = args.client_secret_file.as_deref().map(read_secret).transpose()?;
     let provider = v1::Provider {
@@ -57,7 +58,7 @@ fn read_secret(file: &Path) -> Result<String, CliError> {
 
 async fn allow(cluster: &CommandContext, args: &AllowPeople) -> Result<(), CliError> {
     let [namespaces, tasks] = read_grant(cluster, &args.grant)?;
-    let rule = v1::SignOnRule { claims: claims(&args.people)?, role: role_name(args.grant.role), namespaces, tasks };
+    let rule = v1::SignOnRule { claims: claims(&args.people)?, role: value_name(args.grant.role), namespaces, tasks };
     let mut provider = require(cluster, &args.people.provider).await?;
     provider.rules.push(rule);
     store(cluster, provider, String::new()).await
@@ -67,9 +68,7 @@ async fn disallow(cluster: &CommandContext, people: &People) -> Result<(), CliEr
     let claims = claims(people)?;
     let mut provider = require(cluster, &people.provider).await?;
     if provider.rules.extract_if(.., |rule| rule.claims == claims).count() == 0 {
-        return Err(CliError::Usage(
-            "no rule has exactly these claims; `schedcli sso list` shows the rules".to_owned(),
-        ));
+        return Err(CliError::usage("no rule has exactly these claims; `schedcli sso list` shows the rules"));
     }
     store(cluster, provider, String::new()).await
 }
@@ -77,7 +76,7 @@ async fn disallow(cluster: &CommandContext, people: &People) -> Result<(), CliEr
 fn claims(people: &People) -> Result<BTreeMap<String, String>, CliError> {
     let claims: BTreeMap<_, _> = people.claims.iter().cloned().collect();
     if claims.len() < people.claims.len() {
-        return Err(CliError::Usage("a claim is given twice; a rule has one value for each".to_owned()));
+        return Err(CliError::usage("a claim is given twice; a rule has one value for each"));
     }
     Ok(claims)
 }

@@ -29,6 +29,7 @@ use sched_document::view::AppliedTaskView;
 use sched_import::{CrontabPlace, IMPORT_LABEL, Job, Origin};
 use sched_proto::action::{Action, CommandAction};
 use sched_proto::convert::to_wire;
+use sched_proto::show::next_run_time;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{File, Permissions};
@@ -139,8 +140,7 @@ impl Handover {
     }
 
     fn report_staying(&self, error: &CliError) {
-        let message = format!("schedcli: {} is not taken over: {error}", self.name);
-        output::print_message(&output::escape_controls(&message));
+        output::print_message(&format!("schedcli: {} is not taken over: {error}", self.name));
     }
 
     fn is_among(&self, tasks: &BTreeSet<u64>) -> bool {
@@ -521,10 +521,7 @@ async fn move_job(
 
 /// Returns the instant from which a new task has its occurrences: its creation, or an earlier one that is due or has a run.
 async fn schedule_start(cluster: &CommandContext, task: &v1::Task) -> Result<Timestamp, CliError> {
-    let next = match task.next_run.as_ref().and_then(|next| next.next.as_ref()) {
-        Some(v1::next_run::Next::AtUnixMs(at)) => Some(*at),
-        _ => None,
-    };
+    let next = next_run_time(task.next_run).map(|at| at.0.as_millis());
     let request = v1::ListRunsRequest {
         task: Some(to_wire::task_ref(&TaskRef::Id(TaskId(task.id)))),
         until_unix_ms: Some(task.created_at_unix_ms),
@@ -562,7 +559,7 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
     let returned = return_jobs(cluster, &mut record, &BTreeSet::new()).await.inspect_err(|_| {
         output::print_message("schedcli: the undo is incomplete; repeat it");
     })?;
-    cluster.print(&returned, |returned| view::format_apply_results(returned))
+    cluster.print(&returned[..], view::format_apply_results)
 }
 
 /// Gives back all jobs but those with the `kept` tasks, the newest first.
@@ -623,8 +620,8 @@ async fn return_job(
     machine::switch_on(&job.origin, &job.name, handled_until)?;
     let next = recurrence.next_after(handled_until).at();
     if matches!(job.origin, Origin::CronLine { .. }) && next.is_some_and(|next| next <= now()) {
-        output::print_message(&format!(
-            "schedcli: warning: {} has not started its last occurrence, and cron does not make up for it",
+        output::print_warning(&format!(
+            "{} has not started its last occurrence, and cron does not make up for it",
             job.name
         ));
     }

@@ -1,10 +1,10 @@
 //! Verbs on tasks.
 
-use super::{CommandContext, TaskOrRun, call_for_each, fetch_list, newest_runs};
+use super::{CommandContext, TaskOrRun, fetch_list, newest_runs};
 use crate::args::{
     Dequeue, Format, LedgerArgs, ListTasksArgs, MoveTask, Pause, TaskOrRunArg, TaskSelection, TaskStateArg,
 };
-use crate::error::{CliError, NOT_FOUND};
+use crate::error::CliError;
 use crate::flags::request_field_usage_error;
 use crate::output;
 use crate::table::escape_line;
@@ -13,10 +13,10 @@ use sched_client::v1;
 use sched_client::v1::explain_request::Subject;
 use sched_core::TaskId;
 use sched_core::ids::TaskRef;
-use sched_core::task::TaskState;
 use sched_document::view::{TaskDetails, list_occurrences_newest_first};
 use sched_proto::convert::to_wire;
-use sched_proto::show::{State, decode_task_spec};
+use sched_proto::show::decode_task_spec;
+use sched_proto::v1::TaskState;
 
 /// A ledger that keeps changing while it is read is shown as it was read last.
 const LEDGER_READS_MAX: u32 = 10;
@@ -25,15 +25,15 @@ fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply]) -> Re
     if handles.is_empty() {
         return Ok(());
     }
-    cluster.print(&handles, |handles| view::format_task_handles(handles))
+    cluster.print(handles, view::format_task_handles)
 }
 
 pub(super) async fn dequeue(cluster: &CommandContext, args: &Dequeue) -> Result<(), CliError> {
-    let (scope, tasks) = (cluster.request_scope(None)?, args.tasks.iter());
-    let requests = tasks.map(|task| {
-        (task.as_str(), v1::DequeueRequest { request: None, task: scope.parse_task_ref(task), kill: args.kill })
-    });
-    let (replies, outcome) = call_for_each(requests, |request| cluster.client.call(request)).await;
+    let requests = args
+        .tasks
+        .iter()
+        .map(|task| (task, v1::DequeueRequest { request: None, task: cluster.wire_task_ref(task), kill: args.kill }));
+    let (replies, outcome) = cluster.call_for_each(requests).await;
     let ids: Vec<u64> = replies.iter().map(|reply| reply.id).collect();
     replies.iter().for_each(warn_about_orphans);
     print_task_handles(cluster, &replies)?;
@@ -84,7 +84,7 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
         to = in_zone(task.as_ref().and_then(decode_task_spec).as_ref().and_then(|spec| spec.time_zone()))?;
     }
     let handle = cluster.client.call(to).await?;
-    cluster.print(&handle, |handle| view::format_task_handles(std::slice::from_ref(handle)))
+    cluster.print_one(&handle, view::format_task_handles)
 }
 
 /// Returns the named tasks, or else the ids of the active tasks with the labels that are, or are not, `paused`.
@@ -94,8 +94,7 @@ async fn select_tasks(cluster: &CommandContext, args: &TaskSelection, paused: bo
     }
     let mut tasks = super::export::fetch_active_tasks(cluster, &args.label).await?;
     if tasks.is_empty() {
-        output::print_message("schedcli: no active task has these labels");
-        return Err(CliError::AlreadyReported(NOT_FOUND));
+        return Err(CliError::NotFound("no active task has these labels".to_owned()));
     }
     tasks.retain(|task| task.pause.is_some() == paused);
     Ok(tasks.iter().map(|task| task.id.to_string()).collect())
@@ -108,16 +107,16 @@ pub(super) async fn pause(cluster: &CommandContext, args: &Pause) -> Result<(), 
     for task in &tasks {
         requests.push((task.as_str(), args.request.to_message(task, &scope).map_err(request_field_usage_error)?));
     }
-    let (replies, outcome) = call_for_each(requests.into_iter(), |request| cluster.client.call(request)).await;
+    let (replies, outcome) = cluster.call_for_each(requests.into_iter()).await;
     print_task_handles(cluster, &replies)?;
     outcome
 }
 
 pub(super) async fn resume(cluster: &CommandContext, args: &TaskSelection) -> Result<(), CliError> {
-    let client = &cluster.client;
     let tasks = select_tasks(cluster, args, true).await?;
-    let one = |task| async move { client.resume(&task).await };
-    let (replies, outcome) = call_for_each(cluster.task_refs(&tasks), one).await;
+    let requests =
+        tasks.iter().map(|task| (task, v1::ResumeRequest { request: None, task: cluster.wire_task_ref(task) }));
+    let (replies, outcome) = cluster.call_for_each(requests).await;
     print_task_handles(cluster, &replies)?;
     outcome
 }
@@ -156,9 +155,7 @@ fn to_task_states(word: TaskStateArg) -> &'static [TaskState] {
 
 /// Whether a list shows a task in this state.
 fn matches_state_filter(task: &v1::Task, word: TaskStateArg) -> bool {
-    let state = State(task.state()).to_string();
-    let may_be = to_task_states(word).iter().any(|known| known.as_str() == state);
-    may_be
+    to_task_states(word).contains(&task.state())
         && match word {
             TaskStateArg::Running => !task.waiting,
             TaskStateArg::Waiting => task.waiting,
@@ -177,7 +174,7 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
         _ => v1::TaskOrder::Unspecified,
     };
     let request = v1::ListTasksRequest {
-        states: states.into_iter().map(|state| to_wire::task_state(state).into()).collect(),
+        states: states.into_iter().map(i32::from).collect(),
         order: order.into(),
         ..args.request.to_message(&cluster.request_scope(None)?).map_err(request_field_usage_error)?
     };

@@ -1,10 +1,10 @@
 //! Verbs on access tokens.
 
-use super::{CommandContext, call_for_each, parse_duration_flag, validate_names};
+use super::{CommandContext, parse_duration_flag, validate_names};
 use crate::args::access::{CreateToken, Grant, RevokeToken, RoleArg, TokenVerb};
+use crate::args::value_name;
 use crate::error::CliError;
 use crate::{output, view};
-use clap::ValueEnum as _;
 use sched_client::v1;
 use sched_core::limits::DURATION_MS_MAX;
 use sched_document::view::NewToken;
@@ -20,7 +20,10 @@ const ONE_TIME_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 pub(super) async fn run_token_command(cluster: &CommandContext, verb: &TokenVerb) -> Result<(), CliError> {
     match verb {
         TokenVerb::Create(args) => create(cluster, args).await,
-        TokenVerb::List => list(cluster).await,
+        TokenVerb::List => {
+            let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
+            cluster.print(&tokens[..], view::access::format_token_table)
+        }
         TokenVerb::Revoke(args) => revoke(cluster, args).await,
     }
 }
@@ -41,7 +44,7 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     let created = NewToken {
         id: token.id,
         name: args.name.clone(),
-        role: role_name(args.grant.role),
+        role: value_name(args.grant.role),
         command: setup_command(cluster, args, &nodes, &text),
         token: text,
     };
@@ -67,14 +70,9 @@ async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliE
     Ok(())
 }
 
-/// Returns the name of a role.
-pub(super) fn role_name(role: RoleArg) -> String {
-    role.to_possible_value().map(|word| word.get_name().to_owned()).unwrap_or_default()
-}
-
 /// Reads the flags, checking all of them before anything is sent.
 fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<v1::CreateTokenRequest, CliError> {
-    validate_names("name", std::slice::from_ref(&args.name))?;
+    validate_names("name", [&args.name])?;
     for (flag, list) in [("--queues", &args.queues), ("--labels", &args.labels), ("--workers", &args.workers)] {
         validate_names(flag, list)?;
     }
@@ -93,7 +91,7 @@ fn build_create_request(cluster: &CommandContext, args: &CreateToken) -> Result<
     let [namespaces, tasks] = read_grant(cluster, &args.grant)?;
     Ok(v1::CreateTokenRequest {
         name: args.name.clone(),
-        role: role_name(args.grant.role),
+        role: value_name(args.grant.role),
         namespaces,
         tasks,
         workers: to_allow_list(&args.workers),
@@ -179,15 +177,10 @@ pub(super) fn shell_quote(word: &str) -> String {
     }
 }
 
-async fn list(cluster: &CommandContext) -> Result<(), CliError> {
-    let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
-    cluster.print(&tokens, |tokens| view::access::format_token_table(tokens))
-}
-
 async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliError> {
     let mut ids = args.ids.clone();
     if let Some(name) = &args.name {
-        validate_names("--name", std::slice::from_ref(name))?;
+        validate_names("--name", [name])?;
         let tokens = cluster.client.list_all(v1::ListTokensRequest::default()).await?;
         // A person's tokens have different names if the address has changed.
         let named = tokens.iter().filter(|token| token.name == *name);
@@ -200,9 +193,5 @@ async fn revoke(cluster: &CommandContext, args: &RevokeToken) -> Result<(), CliE
             return Err(CliError::Usage(format!("--name: no token has the name {name:?}; see `schedcli token list`")));
         }
     }
-    let client = &cluster.client;
-    let words: Vec<String> = ids.iter().map(u64::to_string).collect();
-    let named = words.iter().zip(&ids).map(|(word, id)| (word.as_str(), *id));
-    let (_, outcome) = call_for_each(named, |id| client.call(v1::RevokeTokenRequest { request: None, id })).await;
-    outcome
+    cluster.call_for_each(ids.into_iter().map(|id| (id, v1::RevokeTokenRequest { request: None, id }))).await.1
 }

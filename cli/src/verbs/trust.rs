@@ -1,28 +1,26 @@
 //! Verbs on the cluster key.
 
-use super::{CommandContext, ask_yes_no, contexts, require_terminal};
+use super::{CommandContext, confirm, contexts, require_terminal};
 use crate::args::access::RotateClusterKeyArgs;
-use crate::error::{CliError, REFUSED};
+use crate::error::CliError;
 use crate::output;
 use crate::view::access as view;
 use sched_client::{ClientError, v1};
 use sched_trust::Fingerprint;
 
-pub(super) fn show_cluster_keys(cluster: &CommandContext, reply: v1::TrustReply) -> Result<(), CliError> {
-    cluster.print(&reply, view::format_cluster_keys)
-}
-
 pub(super) async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateClusterKeyArgs) -> Result<(), CliError> {
-    if args.now && !args.yes && !confirm_rotation()? {
-        output::print_message("schedcli: the key is the same as before");
-        return Err(CliError::AlreadyReported(REFUSED));
+    if args.now && !args.yes {
+        require_terminal("rotate-key --now locks out every client that does not get the new fingerprint")?;
+        confirm(
+            "Invalidate the old key now? Every client needs the new fingerprint then.",
+            "the key is the same as before",
+        )?;
     }
     let old = cluster.credentials.token().map_err(ClientError::from)?.cluster;
     let request = v1::RotateKeyRequest { request: None, now: args.now, revoke_tokens: args.revoke_tokens };
     let reply = cluster.client.call(request).await?;
     let newest = reply.keys.last().map(|key| key.fingerprint.clone()).unwrap_or_default();
-    let tokens = reply.valid_tokens.clone();
-    show_cluster_keys(cluster, reply)?;
+    cluster.print(&reply, view::format_cluster_keys)?;
     if !args.now {
         output::print_message(
             "copies of the old key keep working; replace them when convenient: the file of --cluster-key-file, the key of your user, \
@@ -35,23 +33,18 @@ pub(super) async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateCl
         "every client needs the new fingerprint: SCHED_TRUST={newest}. Copies of the old key are invalid: replace the file of \
          --cluster-key-file, the key of your user, a Kubernetes Secret"
     ));
-    if !tokens.is_empty() {
+    if !reply.valid_tokens.is_empty() {
         output::print_message(
             "these tokens stay valid; `schedcli token revoke ID` ends one, --revoke-tokens all but your own:",
         );
     }
-    for token in tokens {
+    for token in reply.valid_tokens {
         output::print_message(&format!("  {token}"));
     }
     match newest.parse() {
         Ok(new) => update_context_fingerprints(old, new),
         Err(_) => Ok(()),
     }
-}
-
-fn confirm_rotation() -> Result<bool, CliError> {
-    require_terminal("rotate-key --now locks out every client that does not get the new fingerprint")?;
-    ask_yes_no("Invalidate the old key now? Every client needs the new fingerprint then.")
 }
 
 /// Gives the user's own contexts the new fingerprint.

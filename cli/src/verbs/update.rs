@@ -77,9 +77,7 @@ async fn read_change_write(
         } else {
             let context = document_context(&zones, &folder, &base.namespace);
             match draft {
-                Some(draft) => {
-                    edit(&base, draft, &context).map_err(|error| CliError::Usage(format!("--edit: {error}")))?
-                }
+                Some(draft) => edit(&base, draft, &context).map_err(CliError::usage_of("--edit"))?,
                 None => apply_changes(&base, &given, &args.unset, &context).map_err(usage_error)?,
             }
         };
@@ -96,7 +94,7 @@ async fn read_change_write(
                 let reply = reply?;
                 tasks::warn_about_dependents(&reply, "now get its result under the new name");
                 warnings::print_from_node(cluster, [&reply]);
-                return cluster.print(&reply, |handle| view::format_task_handles(std::slice::from_ref(handle)));
+                return cluster.print_one(&reply, view::format_task_handles);
             }
         }
     }
@@ -105,5 +103,5 @@ async fn read_change_write(
 
 /// Whether the task has changed since it was read.
 pub(super) fn is_conflict(error: &ClientError) -> bool {
-    matches!(error, ClientError::Refused(failure) if failure.kind() == v1::FailureKind::Conflict)
+    error.refusal() == Some(v1::FailureKind::Conflict)
 }

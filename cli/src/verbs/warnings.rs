@@ -27,7 +27,7 @@ pub(super) fn print_from_node<'a>(cluster: &CommandContext, tasks: impl IntoIter
             1..=NAMES_PER_WARNING_MAX => format!("{}: ", names.join(", ")),
             all => format!("{} and {} more: ", names[..NAMES_PER_WARNING_MAX].join(", "), all - NAMES_PER_WARNING_MAX),
         };
-        output::print_message(&format!("schedcli: warning: {names}{warning}"));
+        output::print_warning(&format!("{names}{warning}"));
     }
     let more = warnings.len().saturating_sub(WARNINGS_PRINTED_MAX);
     if more > 0 {

@@ -1,7 +1,7 @@
 //! Verbs on workers.
 
 use super::CommandContext;
-use crate::args::{WorkersArgs, WorkersVerb};
+use crate::args::WorkersVerb;
 use crate::error::CliError;
 use crate::{output, view};
 use sched_client::v1;
@@ -11,27 +11,27 @@ use std::time::Duration;
 /// Pause between two looks at a worker that is being drained.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
-pub(super) async fn run_workers_command(cluster: &CommandContext, args: &WorkersArgs) -> Result<(), CliError> {
-    match &args.what {
-        None => list(cluster).await,
+pub(super) async fn run_workers_command(cluster: &CommandContext, verb: Option<WorkersVerb>) -> Result<(), CliError> {
+    match verb {
+        None => {
+            let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
+            cluster.print(&workers[..], view::format_worker_table)
+        }
         Some(WorkersVerb::Drain { worker, note, wait }) => {
-            cluster.client.drain_worker(worker, note).await?;
-            if *wait {
-                wait_until_drained(cluster, worker).await?;
+            cluster.client.drain_worker(&worker, &note).await?;
+            if wait {
+                wait_until_drained(cluster, &worker).await?;
             }
-            print_drain_state(cluster, worker, true)
+            cluster.print(&WorkerDrainView { worker, drained: true }, |now| format!("{} drained\n", now.worker))
         }
         Some(WorkersVerb::Undrain { worker }) => {
-            cluster.client.undrain_worker(worker).await?;
-            print_drain_state(cluster, worker, false)
+            cluster.client.undrain_worker(&worker).await?;
+            cluster
+                .print(&WorkerDrainView { worker, drained: false }, |now| format!("{} gets runs again\n", now.worker))
         }
         Some(WorkersVerb::Forget { worker }) => {
-            let request = v1::ForgetWorkerRequest { request: None, worker: worker.clone() };
-            cluster.client.call(request).await?;
-            let worker = worker.clone();
-            cluster.print(&ForgottenWorkerView { worker }, |now| {
-                format!("{} forgotten\n", output::escape_controls(&now.worker))
-            })
+            cluster.client.call(v1::ForgetWorkerRequest { request: None, worker: worker.clone() }).await?;
+            cluster.print(&ForgottenWorkerView { worker }, |now| format!("{} forgotten\n", now.worker))
         }
     }
 }
@@ -48,21 +48,8 @@ async fn wait_until_drained(cluster: &CommandContext, name: &str) -> Result<(), 
         }
         if std::mem::replace(&mut told, running) != running && cluster.global.output.is_human_readable() {
             let runs = if running == 1 { "run" } else { "runs" };
-            output::print_message(&format!("waiting for {running} {runs} of {}", output::escape_controls(name)));
+            output::print_message(&format!("waiting for {running} {runs} of {name}"));
         }
         tokio::time::sleep(DRAIN_POLL_INTERVAL).await;
     }
-}
-
-fn print_drain_state(cluster: &CommandContext, worker: &str, drained: bool) -> Result<(), CliError> {
-    let worker = worker.to_owned();
-    cluster.print(&WorkerDrainView { worker, drained }, |now| {
-        let what = if now.drained { "drained" } else { "gets runs again" };
-        format!("{} {what}\n", output::escape_controls(&now.worker))
-    })
-}
-
-async fn list(cluster: &CommandContext) -> Result<(), CliError> {
-    let workers = cluster.client.list_all(v1::WorkersRequest::default()).await?;
-    cluster.print(&workers, |workers| view::format_worker_table(workers))
 }

@@ -19,17 +19,15 @@ pub(crate) struct ContextView {
 
 /// Lists contexts.
 pub(crate) fn format_context_table(contexts: &[ContextView]) -> String {
-    let mut table = Table::new(&["NAME", "CURRENT", "CLUSTER", "TOKEN", "ENDPOINTS"]);
-    for context in contexts {
-        table.add_row([
+    Table::format(["NAME", "CURRENT", "CLUSTER", "TOKEN", "ENDPOINTS"], contexts, |context| {
+        [
             context.name.clone(),
             if context.current { "yes" } else { "no" }.to_owned(),
             context.cluster.clone(),
             context.token_id.to_string(),
             context.endpoints.join(","),
-        ]);
-    }
-    table.render()
+        ]
+    })
 }
 
 /// Writes the names that are allowed.
@@ -43,34 +41,35 @@ fn format_allow_list(list: Option<&v1::AllowList>) -> String {
 
 /// Lists tokens.
 pub(crate) fn format_token_table(tokens: &[v1::AccessToken]) -> String {
-    let mut table =
-        Table::new(&["ID", "NAME", "ROLE", "NAMESPACES", "EXPIRES", "USES LEFT", "LAST USED", "CREATED BY", "LIMITS"]);
-    for token in tokens {
-        let lists = [
-            ("tasks", &token.tasks),
-            ("workers", &token.workers),
-            ("queues", &token.queues),
-            ("labels", &token.labels),
-        ];
-        let lists = lists.into_iter().filter(|(_, names)| names.is_some());
-        let mut limits: Vec<String> =
-            lists.map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref()))).collect();
-        limits.extend(token.more_roles.iter().map(|role| format!("also {role}")));
-        limits.extend(token.calls_per_second_max.map(|calls| format!("{calls} calls/s")));
-        table.add_row([
-            token.id.to_string(),
-            token.name.clone(),
-            token.role.clone(),
-            format_allow_list(token.namespaces.as_ref()),
-            token.expires_at_unix_ms.map(Instant::from).map_or_else(|| "never".to_owned(), |at| at.to_string()),
-            or_dash(token.uses_left),
-            // Only the day is known.
-            or_dash(token.last_used_unix_ms.map(Instant::from).map(|at| format!("{:.10}", at.to_string()))),
-            or_dash(Some(&token.by)),
-            or_dash(Some(&limits.join("; "))),
-        ]);
-    }
-    table.render()
+    Table::format(
+        ["ID", "NAME", "ROLE", "NAMESPACES", "EXPIRES", "USES LEFT", "LAST USED", "CREATED BY", "LIMITS"],
+        tokens,
+        |token| {
+            let lists = [
+                ("tasks", &token.tasks),
+                ("workers", &token.workers),
+                ("queues", &token.queues),
+                ("labels", &token.labels),
+            ];
+            let lists = lists.into_iter().filter(|(_, names)| names.is_some());
+            let mut limits: Vec<String> =
+                lists.map(|(what, names)| format!("{what} {}", format_allow_list(names.as_ref()))).collect();
+            limits.extend(token.more_roles.iter().map(|role| format!("also {role}")));
+            limits.extend(token.calls_per_second_max.map(|calls| format!("{calls} calls/s")));
+            [
+                token.id.to_string(),
+                token.name.clone(),
+                token.role.clone(),
+                format_allow_list(token.namespaces.as_ref()),
+                token.expires_at_unix_ms.map(Instant::from).map_or_else(|| "never".to_owned(), |at| at.to_string()),
+                or_dash(token.uses_left),
+                // Only the day is known.
+                or_dash(token.last_used_unix_ms.map(Instant::from).map(|at| format!("{:.10}", at.to_string()))),
+                or_dash(Some(&token.by)),
+                or_dash(Some(&limits.join("; "))),
+            ]
+        },
+    )
 }
 
 /// Shows an identity provider and its rules.
@@ -87,56 +86,46 @@ pub(crate) fn format_provider(provider: &v1::Provider) -> String {
     if provider.rules.is_empty() {
         return format!("{settings}\nNobody gets in yet: add a rule with `schedcli sso allow`.\n");
     }
-    let mut table = Table::new(&["CLAIMS", "ROLE", "NAMESPACES", "TASKS"]);
-    for rule in &provider.rules {
+    let table = Table::format(["CLAIMS", "ROLE", "NAMESPACES", "TASKS"], &provider.rules, |rule| {
         let claims: Vec<_> = rule.claims.iter().map(|(name, value)| format!("{name}={value}")).collect();
-        table.add_row([
+        [
             claims.join(" "),
             rule.role.clone(),
             format_allow_list(rule.namespaces.as_ref()),
             format_allow_list(rule.tasks.as_ref()),
-        ]);
-    }
-    format!("{settings}\n{}", table.render())
+        ]
+    });
+    format!("{settings}\n{table}")
 }
 
 /// Lists rules of namespaces.
 pub(crate) fn format_namespace_table(namespaces: &[v1::Namespace]) -> String {
-    let mut table = Table::new(&[
-        "NAME",
-        "ACTIONS",
-        "USERS",
-        "HTTP",
-        "MAIL DOMAINS",
-        "IMAGES",
-        "TASKS MAX",
-        "RUNNING MAX",
-        "NOTIFY",
-    ]);
     let format_limit = |limit: Option<u64>| limit.map_or_else(|| "none".to_owned(), |most| most.to_string());
-    for namespace in namespaces {
-        let rules = namespace.rules.clone().unwrap_or_default();
-        table.add_row([
-            namespace.name.clone(),
-            format_allow_list(rules.actions.as_ref()),
-            format_allow_list(rules.users.as_ref()),
-            rules.http.unwrap_or_else(|| "default".to_owned()),
-            format_allow_list(rules.mail_domains.as_ref()),
-            format_allow_list(rules.images.as_ref()),
-            format_limit(rules.tasks_max),
-            format_limit(rules.running_max),
-            or_dash(Some(&rules.notify.join(","))),
-        ]);
-    }
-    table.render()
+    Table::format(
+        ["NAME", "ACTIONS", "USERS", "HTTP", "MAIL DOMAINS", "IMAGES", "TASKS MAX", "RUNNING MAX", "NOTIFY"],
+        namespaces,
+        |namespace| {
+            let rules = namespace.rules.clone().unwrap_or_default();
+            [
+                namespace.name.clone(),
+                format_allow_list(rules.actions.as_ref()),
+                format_allow_list(rules.users.as_ref()),
+                rules.http.unwrap_or_else(|| "default".to_owned()),
+                format_allow_list(rules.mail_domains.as_ref()),
+                format_allow_list(rules.images.as_ref()),
+                format_limit(rules.tasks_max),
+                format_limit(rules.running_max),
+                or_dash(Some(&rules.notify.join(","))),
+            ]
+        },
+    )
 }
 
 /// Lists secrets.
 pub(crate) fn format_secret_table(secrets: &[v1::SecretInfo]) -> String {
-    let mut table = Table::new(&["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"]);
-    for secret in secrets {
+    Table::format(["NAMESPACE", "NAME", "VERSION", "HOSTS", "CHANGED", "BY", "STATE"], secrets, |secret| {
         let state = if secret.locked { "LOCKED: set it again" } else { "ok" };
-        table.add_row([
+        [
             secret.namespace.clone(),
             secret.name.clone(),
             secret.version.to_string(),
@@ -144,25 +133,22 @@ pub(crate) fn format_secret_table(secrets: &[v1::SecretInfo]) -> String {
             Instant::from(secret.changed_at_unix_ms).to_string(),
             or_dash(Some(&secret.by)),
             state.to_owned(),
-        ]);
-    }
-    table.render()
+        ]
+    })
 }
 
 /// Shows the cluster keys.
 pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
-    let mut table = Table::new(&["KEY", "FINGERPRINT"]);
-    for key in &trust.keys {
-        table.add_row([key.epoch.to_string(), key.fingerprint.clone()]);
-    }
+    let table =
+        Table::format(["KEY", "FINGERPRINT"], &trust.keys, |key| [key.epoch.to_string(), key.fingerprint.clone()]);
     let is_done = trust.waiting_for.is_empty() && trust.secrets_left == 0;
     let progress = format_key_values(&[
         ("nodes without the newest key", Some(Vec::from_iter(trust.waiting_for.iter().map(u64::to_string)).join(", "))),
         ("secrets to encrypt again", Some(trust.secrets_left.to_string())),
     ]);
     match is_done {
-        true => table.render(),
-        false => format!("{}\n{progress}", table.render()),
+        true => table,
+        false => format!("{table}\n{progress}"),
     }
 }
 
@@ -188,11 +174,7 @@ fn audit_cells(line: &v1::AuditLine) -> [String; 5] {
 
 /// Lists lines of the audit log.
 pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
-    let mut table = Table::new(&["AT", "WHO", "FROM", "CALL", "WHAT"]);
-    for line in lines {
-        table.add_row(audit_cells(line));
-    }
-    table.render()
+    Table::format(["AT", "WHO", "FROM", "CALL", "WHAT"], lines, audit_cells)
 }
 
 /// Writes lines as they come, when the width of later ones is not known.

@@ -58,20 +58,22 @@ pub(crate) fn format_calendar_details(view: &v1::GetCalendarReply) -> String {
 
 /// Lists calendars.
 pub(crate) fn format_calendar_table(calendars: &[v1::CalendarSummary]) -> String {
-    let mut table = Table::new(&["NAME", "GENERATION", "DAYS", "INTERVALS", "TZ", "CHANGED", "SOURCE", "DESCRIPTION"]);
-    for calendar in calendars {
-        table.add_row([
-            calendar.name.clone(),
-            calendar.generation.to_string(),
-            calendar.days.to_string(),
-            calendar.intervals.to_string(),
-            calendar.zone.clone(),
-            time::format_instant(Some(calendar.changed_at_unix_ms), &calendar.zone).unwrap_or_default(),
-            format_source_status(calendar),
-            calendar.description.clone(),
-        ]);
-    }
-    table.render()
+    Table::format(
+        ["NAME", "GENERATION", "DAYS", "INTERVALS", "TZ", "CHANGED", "SOURCE", "DESCRIPTION"],
+        calendars,
+        |calendar| {
+            [
+                calendar.name.clone(),
+                calendar.generation.to_string(),
+                calendar.days.to_string(),
+                calendar.intervals.to_string(),
+                calendar.zone.clone(),
+                time::format_instant(Some(calendar.changed_at_unix_ms), &calendar.zone).unwrap_or_default(),
+                format_source_status(calendar),
+                calendar.description.clone(),
+            ]
+        },
+    )
 }
 
 /// Writes when the source of a calendar was read, and whether it fails since.

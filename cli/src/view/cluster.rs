@@ -76,17 +76,13 @@ pub(crate) fn format_cluster_status(status: &v1::StatusReply) -> String {
             Some(format!("node {}, version {}, zone data {}", name_of(status.node), status.version, status.zone_data)),
         ),
     ]);
-    let mut text = format_key_values(&rows);
-    text.push('\n');
-    text.push_str(&format_node_table(&status.nodes));
-    text
+    format!("{}\n{}", format_key_values(&rows), format_node_table(&status.nodes))
 }
 
 /// Lists nodes.
 pub(crate) fn format_node_table(nodes: &[v1::Node]) -> String {
-    let mut table = Table::new(&["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"]);
-    for node in nodes {
-        table.add_row([
+    Table::format(["NAME", "NODE", "ROLE", "CLIENTS AT", "PEERS AT", "REACHABLE", "LAG", "ZONE DATA"], nodes, |node| {
+        [
             or_dash(Some(&node.name)),
             node.id.to_string(),
             State(node.role()).to_string(),
@@ -95,29 +91,24 @@ pub(crate) fn format_node_table(nodes: &[v1::Node]) -> String {
             if node.reachable { "yes" } else { "NO" }.to_owned(),
             match node.lag_entries {
                 _ if node.needs_snapshot => "needs a snapshot".to_owned(),
-                Some(lag) => lag.to_string(),
-                None => "-".to_owned(),
+                lag => or_dash(lag),
             },
             or_dash(Some(&node.zone_data)),
-        ]);
-    }
-    table.render()
+        ]
+    })
 }
 
 /// Lists the spool.
 pub(crate) fn format_spool_table(ops: &[v1::SpoolOp]) -> String {
-    let mut table = Table::new(&["SEQ", "OPERATION", "TASK", "NAME", "ACCEPTED"]);
-    for op in ops {
-        let (seq, task) = (op.seq.to_string(), op.task.to_string());
-        table.add_row([
-            seq,
+    Table::format(["SEQ", "OPERATION", "TASK", "NAME", "ACCEPTED"], ops, |op| {
+        [
+            op.seq.to_string(),
             op.kind.clone(),
-            task,
+            op.task.to_string(),
             or_dash(op.task_name.as_deref()),
             Instant::from(op.accepted_at_unix_ms).to_string(),
-        ]);
-    }
-    table.render()
+        ]
+    })
 }
 
 /// Shows the findings of a check.

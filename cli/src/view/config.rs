@@ -5,10 +5,8 @@ use sched_proto::v1;
 
 /// Lists settings.
 pub(crate) fn format_settings_table<'a>(settings: impl Iterator<Item = &'a v1::Setting>) -> String {
-    let mut table = Table::new(&["KEY", "VALUE", "BUILT IN", "SET"]);
-    for setting in settings {
+    Table::format(["KEY", "VALUE", "BUILT IN", "SET"], settings, |setting| {
         let set = if setting.set { "yes" } else { "no" };
-        table.add_row([setting.key.clone(), setting.value.clone(), setting.built_in.clone(), set.to_owned()]);
-    }
-    table.render()
+        [setting.key.clone(), setting.value.clone(), setting.built_in.clone(), set.to_owned()]
+    })
 }

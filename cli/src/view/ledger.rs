@@ -8,9 +8,8 @@ use sched_proto::show::{Instant, format_run_id};
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
     let clock =
         |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone));
-    let mut table = Table::new(&["SCHEDULED", "LAST", "COUNT", "FACT", "LATE MS", "RUN", "STATE", "REASON"]);
-    for one in list {
-        table.add_row([
+    Table::format(["SCHEDULED", "LAST", "COUNT", "FACT", "LATE MS", "RUN", "STATE", "REASON"], list, |one| {
+        [
             clock(one.scheduled_at),
             or_dash(one.last.map(clock)),
             one.count.to_string(),
@@ -19,7 +18,6 @@ pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> S
             or_dash(one.run.map(format_run_id)),
             or_dash(one.state),
             zone.map_or_else(|| one.reason.clone(), |zone| time::localize_instants(&one.reason, zone)),
-        ]);
-    }
-    table.render()
+        ]
+    })
 }

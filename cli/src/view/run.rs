@@ -61,8 +61,8 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
             or_dash(run.task_name.as_ref().or(run.job_title.as_ref())),
             format_run_state(run),
             time::format_instant_without_weekday(run.scheduled_at_unix_ms, &run.zone),
-            or_dash(started.as_deref()),
-            or_dash(format_run_duration(run).as_deref()),
+            or_dash(started),
+            or_dash(format_run_duration(run)),
             time::localize_instants(&reason_or_progress(run), &run.zone),
         ];
         if is_of_one_task {
@@ -76,9 +76,8 @@ pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String
 /// Lists runs with more columns, and instants in UTC.
 pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
     let header = ["RUN", "STATE", "SCHEDULED", "STARTED", "ENDED", "LATE MS", "WORKER", "ATTEMPTS", "EXIT", "REASON"];
-    let mut table = Table::new(&header);
-    for run in runs {
-        table.add_row([
+    Table::format(header, runs, |run| {
+        [
             or_dash(run.id.map(format_run_id)),
             format_run_state(run),
             Instant::from(run.scheduled_at_unix_ms).to_string(),
@@ -89,9 +88,8 @@ pub(crate) fn format_wide_run_table(runs: &[v1::Run]) -> String {
             run.attempts_count.to_string(),
             or_dash(run.exit_code),
             reason_or_progress(run),
-        ]);
-    }
-    table.render()
+        ]
+    })
 }
 
 /// Shows one run, with its children.
@@ -135,32 +133,28 @@ pub(crate) fn run_details(details: &v1::GetRunReply, children: &[v1::Run]) -> St
         ("stale reports", (run.stale_reports > 0).then(|| run.stale_reports.to_string())),
     ]);
     if !children.is_empty() {
-        let mut table = Table::new(&["WORKER", "RUN", "STATE", "FOR", "REASON"]);
-        for child in children {
-            table.add_row([
+        text.push('\n');
+        text.push_str(&Table::format(["WORKER", "RUN", "STATE", "FOR", "REASON"], children, |child| {
+            [
                 or_dash(Some(&child.worker)),
                 or_dash(child.id.map(format_run_id)),
                 format_run_state(child),
-                or_dash(format_run_duration(child).as_deref()),
+                or_dash(format_run_duration(child)),
                 time::localize_instants(&reason_or_progress(child), &run.zone),
-            ]);
-        }
-        text.push('\n');
-        text.push_str(&table.render());
+            ]
+        }));
     }
     if !run.attempts.is_empty() {
-        let mut table = Table::new(&["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"]);
-        for attempt in &run.attempts {
+        text.push('\n');
+        text.push_str(&Table::format(["ATTEMPT", "WORKER", "ASSIGNED", "ENDED"], &run.attempts, |attempt| {
             let ended = or_dash((attempt.ended() != v1::AttemptEnd::Unspecified).then(|| State(attempt.ended())));
-            table.add_row([
+            [
                 attempt.token(),
                 attempt.worker.clone(),
                 clock(Some(attempt.assigned_at_unix_ms)).unwrap_or_default(),
                 ended,
-            ]);
-        }
-        text.push('\n');
-        text.push_str(&table.render());
+            ]
+        }));
     }
     if !details.output_tail.is_empty() {
         text.push_str("\noutput:\n");

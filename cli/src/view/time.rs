@@ -79,11 +79,11 @@ pub(crate) fn format_duration(ms: u64) -> String {
     let first = units.iter().position(|(_, unit)| ms >= *unit).unwrap_or(units.len() - 1);
     let mut left = ms;
     let mut text = String::new();
-    for (name, unit) in &units[first..(first + 2).min(units.len())] {
+    for (name, unit) in units[first..].iter().take(2) {
         let count = left / unit;
         left %= unit;
         // Milliseconds are of no use beside seconds.
-        if (count > 0 || text.is_empty()) && (*name != "ms" || text.is_empty()) {
+        if text.is_empty() || (count > 0 && *name != "ms") {
             text.push_str(&format!("{count}{name}"));
         }
     }

@@ -8,33 +8,34 @@ use std::fmt::Write as _;
 
 /// Lists workers.
 pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
-    let mut table =
-        Table::new(&["WORKER", "STATE", "DRAINED", "RUNNING", "SLOTS", "NODE", "CONTACT", "SESSION", "LABELS"]);
-    for worker in workers {
-        let labels: Vec<String> = worker
-            .labels
-            .iter()
-            .map(|(key, value)| format!("{key}={value}"))
-            .chain(worker.dedicated.then(|| "(dedicated)".to_owned()))
-            .collect();
-        let contact = worker.last_contact_ms.map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
-        table.add_row([
-            worker.name.clone(),
-            State(worker.state()).to_string(),
-            match &worker.drain {
-                Some(drain) if drain.note.is_empty() => "yes".to_owned(),
-                Some(drain) => format!("yes: {}", drain.note),
-                None => "no".to_owned(),
-            },
-            worker.running.to_string(),
-            worker.slots.to_string(),
-            or_dash(worker.node),
-            or_dash(contact.as_deref()),
-            or_dash(Some(&worker.session)),
-            or_dash(Some(labels.join(" ")).filter(|labels| !labels.is_empty()).as_deref()),
-        ]);
-    }
-    let mut text = table.render();
+    let mut text = Table::format(
+        ["WORKER", "STATE", "DRAINED", "RUNNING", "SLOTS", "NODE", "CONTACT", "SESSION", "LABELS"],
+        workers,
+        |worker| {
+            let labels: Vec<String> = worker
+                .labels
+                .iter()
+                .map(|(key, value)| format!("{key}={value}"))
+                .chain(worker.dedicated.then(|| "(dedicated)".to_owned()))
+                .collect();
+            let contact = worker.last_contact_ms.map(|ms| format!("{}.{} s ago", ms / 1000, ms % 1000 / 100));
+            [
+                worker.name.clone(),
+                State(worker.state()).to_string(),
+                match &worker.drain {
+                    Some(drain) if drain.note.is_empty() => "yes".to_owned(),
+                    Some(drain) => format!("yes: {}", drain.note),
+                    None => "no".to_owned(),
+                },
+                worker.running.to_string(),
+                worker.slots.to_string(),
+                or_dash(worker.node),
+                or_dash(contact),
+                or_dash(Some(&worker.session)),
+                or_dash(Some(labels.join(" "))),
+            ]
+        },
+    );
     for worker in workers {
         if !worker.fault.is_empty() {
             // Below the table: it is a sentence. Writing into a String cannot fail.
