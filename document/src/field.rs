@@ -1,9 +1,10 @@
 //! The table of fields that a task document can have. Each is also a flag of `schedcli enqueue`.
 
-use crate::slot::ActionFieldRef;
+use bytes::Bytes;
 use sched_core::task::{POLICIES, PolicyValueKind};
 use sched_core::text::truncate_for_message;
-use sched_proto::action::Action;
+use sched_proto::action::{Action, Header, SecretRef, Volume};
+use std::collections::BTreeMap;
 use std::sync::LazyLock;
 
 /// A field of a task document.
@@ -21,6 +22,31 @@ pub struct Field {
     pub help: String,
     /// Its place in an action. Other fields, and irregular ones such as `action.http`, are read and written by hand.
     pub(crate) slot: fn(&mut Action) -> Option<ActionFieldRef<'_>>,
+}
+
+/// A member of an action.
+pub(crate) enum ActionFieldRef<'a> {
+    Text(&'a mut String),
+    Optional(&'a mut Option<String>),
+    Texts(&'a mut Vec<String>),
+    Map(&'a mut BTreeMap<String, String>),
+    Content(&'a mut Bytes),
+    Flag(&'a mut bool),
+    Count(&'a mut Option<u32>),
+    Codes(&'a mut Vec<i32>),
+    Statuses(&'a mut Vec<u32>),
+    /// Milliseconds.
+    Duration(&'a mut Option<u64>),
+    Seconds(&'a mut Option<u64>),
+    /// Bytes.
+    Size(&'a mut Option<u64>),
+    /// Thousandths of a processor.
+    Cpus(&'a mut Option<u32>),
+    Secret(&'a mut Option<SecretRef>),
+    Secrets(&'a mut BTreeMap<String, SecretRef>),
+    Headers(&'a mut Vec<Header>),
+    Volumes(&'a mut Vec<Volume>),
+    Pull(&'a mut i32),
 }
 
 /// How the value of a field is written.

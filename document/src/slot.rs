@@ -1,39 +1,12 @@
 //! The kinds of values that actions have, and how each is read from a document and written to one.
 
 use crate::document::Document;
-use crate::field::name;
+use crate::field::{ActionFieldRef, name};
 use crate::secret;
-use bytes::Bytes;
 use sched_core::Rejection;
 use sched_core::schedule::parse_duration;
 use sched_core::text::truncate_for_message;
-use sched_proto::action::{Header, PullPolicy, SecretRef, Volume};
-use std::collections::BTreeMap;
-
-/// A member of an action.
-pub(crate) enum ActionFieldRef<'a> {
-    Text(&'a mut String),
-    Optional(&'a mut Option<String>),
-    Texts(&'a mut Vec<String>),
-    Map(&'a mut BTreeMap<String, String>),
-    Content(&'a mut Bytes),
-    Flag(&'a mut bool),
-    Count(&'a mut Option<u32>),
-    Codes(&'a mut Vec<i32>),
-    Statuses(&'a mut Vec<u32>),
-    /// Milliseconds.
-    Duration(&'a mut Option<u64>),
-    Seconds(&'a mut Option<u64>),
-    /// Bytes.
-    Size(&'a mut Option<u64>),
-    /// Thousandths of a processor.
-    Cpus(&'a mut Option<u32>),
-    Secret(&'a mut Option<SecretRef>),
-    Secrets(&'a mut BTreeMap<String, SecretRef>),
-    Headers(&'a mut Vec<Header>),
-    Volumes(&'a mut Vec<Volume>),
-    Pull(&'a mut i32),
-}
+use sched_proto::action::{Header, PullPolicy, Volume};
 
 impl ActionFieldRef<'_> {
     /// Fills it from a field of a document.

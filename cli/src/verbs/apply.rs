@@ -1,5 +1,6 @@
 //! `enqueue -f`: sends the tasks of a file in batches, and each whose name is taken to the call `Apply`, which changes it or leaves it alone.
 
+use super::export::is_unique;
 use super::order::{prerequisites, sort_parents_first};
 use super::{CommandContext, current_folder, document_context, runs, tasks, to_submission, warnings};
 use crate::args::{Enqueue, PruneSelector};
@@ -191,11 +192,6 @@ async fn find_tasks_to_prune(
         }
     }
     Ok(surplus)
-}
-
-/// Whether a task has the policy `if_exists`, which no file can create.
-pub(super) fn is_unique(task: &v1::Task) -> bool {
-    sched_proto::show::decode_task_spec(task).is_some_and(|spec| spec.is_unique())
 }
 
 /// Reads the file, or standard input for `-`.

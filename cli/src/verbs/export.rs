@@ -22,7 +22,7 @@ const ACTIVE_STATES: [TaskState; 3] = [TaskState::Spooled, TaskState::Queued, Ta
 pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<(), CliError> {
     let tasks = if args.tasks.is_empty() {
         let active = fetch_active_tasks(cluster, &[]).await?.into_iter();
-        active.filter(|task| !super::apply::is_unique(task)).collect()
+        active.filter(|task| !is_unique(task)).collect()
     } else {
         fetch_tasks(cluster, &args.tasks).await?
     };
@@ -154,4 +154,9 @@ async fn replace_parent_ids_with_names(
         *parent = TaskRef::Name { namespace, name };
     }
     Ok(spec)
+}
+
+/// Whether a task has the policy `if_exists`, which no file can create.
+pub(super) fn is_unique(task: &v1::Task) -> bool {
+    decode_task_spec(task).is_some_and(|spec| spec.is_unique())
 }

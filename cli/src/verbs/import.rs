@@ -1,23 +1,18 @@
-//! `import`: the jobs of other schedulers as tasks; and `next --from`, for one expression.
+//! `import`: the jobs of other schedulers as tasks.
 
-use super::next::format_occurrences;
 use super::tokens::shell_quote;
-use super::{CommandContext, apply, document_context, find_zone, parse_instant_flag};
-use crate::args::{
-    Format, GlobalOptions, Import, KubernetesJobRunMode, NextOccurrencesArgs, PruneSelector, SourceSystem, value_name,
-};
+use super::{CommandContext, apply, document_context, find_zone};
+use crate::args::{GlobalOptions, Import, KubernetesJobRunMode, PruneSelector, SourceSystem, value_name};
 use crate::error::CliError;
 use crate::flags::usage_error;
 use crate::table::Table;
-use crate::view::time::{format_in_zone, localize_instants, now};
+use crate::view::time::{format_in_zone, now};
 use crate::{output, sources};
 use sched_client::zones::SystemZones;
 use sched_core::Timestamp;
 use sched_core::task::PolicySpec;
 use sched_document::{Document, name};
-use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, Job, TranslationError};
-use sched_proto::show::Instant;
-use serde::Serialize;
+use sched_import::{Context, CronJobAction, CrontabPlace, Dialect, IMPORT_LABEL, Job};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::path::Path;
@@ -297,72 +292,4 @@ fn format_times(times: &[Timestamp], zone: &str) -> String {
     let texts: Vec<String> = times.iter().map(clock).collect();
     let short = texts.iter().enumerate().map(|(number, text)| if number == 0 { text } else { &text[5..] });
     short.collect::<Vec<&str>>().join(", ")
-}
-
-/// Output of `next --from`.
-#[derive(Serialize)]
-struct ExpressionExplanation {
-    /// Meaning of the expression.
-    meaning: String,
-    /// The same schedule as a task has it.
-    schedule: String,
-    /// The next runs there.
-    there: Vec<Instant>,
-    /// The next runs here.
-    here: Vec<Instant>,
-    differences: Vec<String>,
-}
-
-/// Explains one expression of another system.
-pub(super) fn explain_expression(format: Format, from: &str, args: &NextOccurrencesArgs) -> Result<(), CliError> {
-    let zones = SystemZones::open();
-    let tz = args.schedule.0.text(name::SCHEDULE_TZ);
-    let zone = tz.unwrap_or("UTC");
-    find_zone(&zones, zone)?;
-    let after = match &args.after {
-        Some(after) => parse_instant_flag("--after", after, tz)?,
-        None => now(),
-    };
-    let context = Context { zones: &zones, zone, now: after };
-    let text = args.expression.as_deref().unwrap_or_default();
-    let dialect: Dialect = from.parse().map_err(CliError::Usage)?;
-    let read = sched_import::translate_expression(dialect, text, &context).map_err(|problem| {
-        let what = match problem {
-            TranslationError::Refused(_) => "is refused there: ",
-            TranslationError::Unsupported(_) => "cannot be carried over: ",
-            TranslationError::Never => "",
-        };
-        CliError::Usage(format!("{text:?} {what}{problem}"))
-    })?;
-    let texts = |times: Vec<Timestamp>| times.into_iter().map(Instant).collect();
-    let count = args.count as usize;
-    let explained = ExpressionExplanation {
-        meaning: read.words.clone(),
-        schedule: read.schedule.to_string(),
-        there: texts(read.next_runs_in_source(after, count)),
-        here: texts(read.next_runs_after_import(after, count)),
-        differences: read.differences(after),
-    };
-    output::print_data(format, &explained, |explained| explained.to_text(format, zone))
-}
-
-impl ExpressionExplanation {
-    fn to_text(&self, format: Format, zone: &str) -> String {
-        let difference = |text: &String| match format {
-            Format::Wide => format!("{text}\n"),
-            _ => format!("{}\n", localize_instants(text, zone)),
-        };
-        let there = if self.there == self.here {
-            String::new()
-        } else {
-            format!("there:\n{}here:\n", format_occurrences(&self.there, format, zone))
-        };
-        format!(
-            "{}\nhere: {}\n{there}{}{}",
-            self.meaning,
-            self.schedule,
-            format_occurrences(&self.here, format, zone),
-            self.differences.iter().map(difference).collect::<String>()
-        )
-    }
 }

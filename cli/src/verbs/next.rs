@@ -1,17 +1,19 @@
 //! `next`: when a schedule occurs. Works here, without a cluster, with this machine's zone data.
 
-use super::{CommandContext, document_context, parse_instant_flag};
+use super::{CommandContext, document_context, find_zone, parse_instant_flag};
 use crate::args::{Format, NextOccurrencesArgs};
 use crate::error::CliError;
 use crate::flags::usage_error;
 use crate::output;
-use crate::view::time::{format_in_zone, format_occurrence, localize_instants};
+use crate::view::time::{format_in_zone, format_occurrence, localize_instants, now};
 use sched_client::zones::SystemZones;
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, explain};
-use sched_core::validate;
+use sched_core::{Timestamp, validate};
 use sched_document::{ScheduleExplanation, name, next_occurrences};
+use sched_import::{Context, Dialect, TranslationError};
 use sched_proto::convert::from_wire;
 use sched_proto::show::Instant;
+use serde::Serialize;
 use std::path::Path;
 use std::sync::Arc;
 
@@ -38,7 +40,7 @@ pub(super) fn print_next_occurrences(
     calendars: &Calendars,
 ) -> Result<(), CliError> {
     if let Some(from) = &args.from {
-        return super::import::explain_expression(format, from, args);
+        return explain_expression(format, from, args);
     }
     let zones = SystemZones::open();
     let (input, context) = (&args.schedule.0, document_context(&zones, Path::new(""), "default"));
@@ -78,7 +80,7 @@ pub(super) fn print_next_occurrences(
 }
 
 /// Writes instants on the clock of a zone, one in each line; for a wide table in UTC.
-pub(super) fn format_occurrences(times: &[Instant], format: Format, zone: &str) -> String {
+fn format_occurrences(times: &[Instant], format: Format, zone: &str) -> String {
     let line = |time: &Instant| match format {
         Format::Wide => format!("{time}\n"),
         _ => format!("{}\n", format_occurrence(*time, zone)),
@@ -100,4 +102,72 @@ fn format_explanation(explained: &ScheduleExplanation, format: Format, zone: &st
     };
     let times = format_occurrences(&explained.times, format, zone);
     format!("{meaning}\n{times}{}{note}", changes.collect::<String>())
+}
+
+/// Output of `next --from`.
+#[derive(Serialize)]
+struct ExpressionExplanation {
+    /// Meaning of the expression.
+    meaning: String,
+    /// The same schedule as a task has it.
+    schedule: String,
+    /// The next runs there.
+    there: Vec<Instant>,
+    /// The next runs here.
+    here: Vec<Instant>,
+    differences: Vec<String>,
+}
+
+/// Explains one expression of another system.
+fn explain_expression(format: Format, from: &str, args: &NextOccurrencesArgs) -> Result<(), CliError> {
+    let zones = SystemZones::open();
+    let tz = args.schedule.0.text(name::SCHEDULE_TZ);
+    let zone = tz.unwrap_or("UTC");
+    find_zone(&zones, zone)?;
+    let after = match &args.after {
+        Some(after) => parse_instant_flag("--after", after, tz)?,
+        None => now(),
+    };
+    let context = Context { zones: &zones, zone, now: after };
+    let text = args.expression.as_deref().unwrap_or_default();
+    let dialect: Dialect = from.parse().map_err(CliError::Usage)?;
+    let read = sched_import::translate_expression(dialect, text, &context).map_err(|problem| {
+        let what = match problem {
+            TranslationError::Refused(_) => "is refused there: ",
+            TranslationError::Unsupported(_) => "cannot be carried over: ",
+            TranslationError::Never => "",
+        };
+        CliError::Usage(format!("{text:?} {what}{problem}"))
+    })?;
+    let texts = |times: Vec<Timestamp>| times.into_iter().map(Instant).collect();
+    let count = args.count as usize;
+    let explained = ExpressionExplanation {
+        meaning: read.words.clone(),
+        schedule: read.schedule.to_string(),
+        there: texts(read.next_runs_in_source(after, count)),
+        here: texts(read.next_runs_after_import(after, count)),
+        differences: read.differences(after),
+    };
+    output::print_data(format, &explained, |explained| explained.to_text(format, zone))
+}
+
+impl ExpressionExplanation {
+    fn to_text(&self, format: Format, zone: &str) -> String {
+        let difference = |text: &String| match format {
+            Format::Wide => format!("{text}\n"),
+            _ => format!("{}\n", localize_instants(text, zone)),
+        };
+        let there = if self.there == self.here {
+            String::new()
+        } else {
+            format!("there:\n{}here:\n", format_occurrences(&self.there, format, zone))
+        };
+        format!(
+            "{}\nhere: {}\n{there}{}{}",
+            self.meaning,
+            self.schedule,
+            format_occurrences(&self.here, format, zone),
+            self.differences.iter().map(difference).collect::<String>()
+        )
+    }
 }

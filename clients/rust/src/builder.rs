@@ -17,6 +17,27 @@ pub struct ClientBuilder {
     options: Options,
 }
 
+impl Client {
+    /// Returns a builder for a client that finds nodes and credentials by itself, unless they are given.
+    pub fn builder() -> ClientBuilder {
+        ClientBuilder::default()
+    }
+
+    /// Returns a client of the cluster to which these addresses belong, with default [`Options`] and the credentials that
+    /// [`Credentials::find`] finds. Nothing is sent yet: connections are made by the calls that need them.
+    ///
+    /// # Errors
+    ///
+    /// When there are no credentials, no address, too many, or an invalid one.
+    pub fn connect<I>(endpoints: I) -> Result<Self, ClientError>
+    where
+        I: IntoIterator,
+        I::Item: AsRef<str>,
+    {
+        Self::builder().endpoints(endpoints).build()
+    }
+}
+
 impl ClientBuilder {
     /// Sets the addresses of nodes, `host:port`, any of which will do. Without them, the variable `SCHED_ENDPOINT` names them, or the context
     /// that the credentials come from, or it is `127.0.0.1:7400`.

@@ -1,6 +1,5 @@
 //! The typed calls.
 
-use crate::builder::ClientBuilder;
 use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
 use crate::error::ClientError;
@@ -37,25 +36,6 @@ mod pages;
 mod workers;
 
 impl Client {
-    /// Returns a builder for a client that finds nodes and credentials by itself, unless they are given.
-    pub fn builder() -> ClientBuilder {
-        ClientBuilder::default()
-    }
-
-    /// Returns a client of the cluster to which these addresses belong, with default [`Options`] and the credentials that
-    /// [`Credentials::find`](sched_trust::Credentials::find) finds. Nothing is sent yet: connections are made by the calls that need them.
-    ///
-    /// # Errors
-    ///
-    /// When there are no credentials, no address, too many, or an invalid one.
-    pub fn connect<I>(endpoints: I) -> Result<Self, ClientError>
-    where
-        I: IntoIterator,
-        I::Item: AsRef<str>,
-    {
-        Self::builder().endpoints(endpoints).build()
-    }
-
     /// Returns the limits of a call, by its row in the table of calls.
     pub(crate) fn limits(&self, call: Call) -> CallLimits {
         let Options { deadline, attempt_timeout, .. } = self.caller.options;

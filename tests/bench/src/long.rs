@@ -1,10 +1,11 @@
 //! A cluster with a long queue. It is filled once, and the parts that need one use it in turn.
 
-use super::{Settings, cycle, due, queue};
-use anyhow::Result;
+use super::{Settings, cycle, due};
+use anyhow::{Context, Result};
 use sched_proto::v1;
 use sched_proto::v1::schedule::Form;
 use sched_tests::{Cluster, Plan, figures, tasks};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 /// Longest wait for all runs to end.
@@ -56,9 +57,21 @@ impl LongQueue {
 impl FilledCluster {
     async fn new(count: usize) -> Result<Self> {
         let cluster = Cluster::new(Plan::nodes(3).with_option("--slots", cycle::SLOTS)).await?;
-        let empty = queue::disk_bytes(&cluster.nodes[0].data)?;
+        let empty = disk_bytes(&cluster.nodes[0].data)?;
         let begin = Instant::now();
         let last = figures::fill_queue(&cluster, count).await?;
         Ok(Self { cluster, count, last, rate: count as f64 / begin.elapsed().as_secs_f64(), empty, has_runs: false })
     }
+}
+
+/// Returns the size of all files in a folder.
+pub(super) fn disk_bytes(folder: &Path) -> Result<f64> {
+    let mut bytes = 0.0;
+    for entry in std::fs::read_dir(folder).with_context(|| folder.display().to_string())? {
+        let entry = entry?;
+        // RocksDB may delete files meanwhile; skip them.
+        let Ok(meta) = entry.metadata() else { continue };
+        bytes += if meta.is_dir() { disk_bytes(&entry.path()).unwrap_or(0.0) } else { meta.len() as f64 };
+    }
+    Ok(bytes)
 }

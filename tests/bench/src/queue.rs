@@ -1,12 +1,11 @@
 //! A long queue: memory and disk use, restart times, and the snapshot for a new node.
 
-use super::long::LongQueue;
+use super::long::{LongQueue, disk_bytes};
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
 use sched_tests::figures::{self, BACKGROUND_ENQUEUES_PER_SECOND, PAYLOAD_BYTES, background_load};
 use sched_tests::{Cluster, procfs, promptly};
-use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
@@ -103,16 +102,4 @@ async fn measure_backup(cluster: &Cluster, setting: &str) -> Result<Row> {
         "{:.0} MiB; enqueues at {BACKGROUND_ENQUEUES_PER_SECOND:.0}/s beside it: p99 {before:.1} ms before, {during:.1} ms during",
         done.bytes as f64 / MIB
     )))
-}
-
-/// Returns the size of all files in a folder.
-pub(super) fn disk_bytes(folder: &Path) -> Result<f64> {
-    let mut bytes = 0.0;
-    for entry in std::fs::read_dir(folder).with_context(|| folder.display().to_string())? {
-        let entry = entry?;
-        // RocksDB may delete files meanwhile; skip them.
-        let Ok(meta) = entry.metadata() else { continue };
-        bytes += if meta.is_dir() { disk_bytes(&entry.path()).unwrap_or(0.0) } else { meta.len() as f64 };
-    }
-    Ok(bytes)
 }
