@@ -1,6 +1,6 @@
 //! `import`: the jobs of other schedulers as tasks.
 
-use super::tokens::shell_quote;
+use super::access::tokens::shell_quote;
 use super::{CommandContext, apply, document_context, find_zone};
 use crate::args::{GlobalOptions, Import, KubernetesJobRunMode, PruneSelector, SourceSystem, value_name};
 use crate::error::CliError;

@@ -1,6 +1,7 @@
 //! The verbs below `cluster`, and changes of the membership.
 
-use super::{CommandContext, backup, trust};
+use super::access::trust;
+use super::{CommandContext, backup};
 use crate::args::ClusterVerb;
 use crate::error::CliError;
 use crate::{output, view};

@@ -1,9 +1,9 @@
 //! Verbs on access tokens.
 
-use super::{CommandContext, parse_duration_flag, validate_names};
 use crate::args::access::{CreateToken, Grant, RevokeToken, RoleArg, TokenVerb};
 use crate::args::value_name;
 use crate::error::CliError;
+use crate::verbs::{CommandContext, parse_duration_flag, validate_names};
 use crate::{output, view};
 use sched_client::v1;
 use sched_core::limits::DURATION_MS_MAX;
@@ -17,7 +17,7 @@ pub(super) const PERSONAL_TOKEN_LIFETIME_MS: u64 = 90 * DAY_MS;
 /// Lifetime of a token that works once.
 const ONE_TIME_TOKEN_LIFETIME_MS: u64 = 3_600_000;
 
-pub(super) async fn run_token_command(cluster: &CommandContext, verb: &TokenVerb) -> Result<(), CliError> {
+pub(in crate::verbs) async fn run_token_command(cluster: &CommandContext, verb: &TokenVerb) -> Result<(), CliError> {
     match verb {
         TokenVerb::Create(args) => create(cluster, args).await,
         TokenVerb::List => {
@@ -168,7 +168,7 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
 }
 
 /// Quotes a word as a shell needs it.
-pub(super) fn shell_quote(word: &str) -> String {
+pub(in crate::verbs) fn shell_quote(word: &str) -> String {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_./:=@%+,".contains(c);
     if !word.is_empty() && word.chars().all(is_plain) {
         word.to_owned()

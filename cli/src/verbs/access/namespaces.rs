@@ -1,10 +1,10 @@
 //! Verbs on the rules of namespaces.
 
-use super::update::is_conflict;
-use super::{CommandContext, validate_names};
 use crate::args::access::{NamespaceVerb, SetNamespace};
 use crate::error::CliError;
 use crate::flags::parse_integer;
+use crate::verbs::update::is_conflict;
+use crate::verbs::{CommandContext, validate_names};
 use crate::view::access as view;
 use sched_client::{ClientError, v1};
 use sched_core::access::NamespaceRules;
@@ -15,7 +15,10 @@ use sched_proto::convert::access::{explicit_allow_list, rules_from_wire, rules_t
 /// How often the rules are read again because they changed in between.
 const CONFLICT_RETRIES_MAX: usize = 5;
 
-pub(super) async fn run_namespace_command(cluster: &CommandContext, verb: &NamespaceVerb) -> Result<(), CliError> {
+pub(in crate::verbs) async fn run_namespace_command(
+    cluster: &CommandContext,
+    verb: &NamespaceVerb,
+) -> Result<(), CliError> {
     match verb {
         NamespaceVerb::Set(args) => set(cluster, args).await,
         NamespaceVerb::List => {

@@ -1,15 +1,15 @@
 //! `context`: the clusters that the user has logged in to. Needs no cluster.
 
-use super::env_var;
 use crate::args::GlobalOptions;
 use crate::args::access::ContextVerb;
 use crate::error::CliError;
 use crate::output;
+use crate::verbs::env_var;
 use crate::view::access::{self as view, ContextView};
 use sched_trust::{ClusterLogin, Fingerprint, SavedClusterLogins, paths};
 use std::path::{Path, PathBuf};
 
-pub(super) fn run_context_command(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
+pub(in crate::verbs) fn run_context_command(global: &GlobalOptions, verb: &ContextVerb) -> Result<(), CliError> {
     let file = contexts_path()?;
     match verb {
         ContextVerb::List => {}

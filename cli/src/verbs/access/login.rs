@@ -1,10 +1,11 @@
 //! `login`: gets a personal token, and stores it with the addresses of the cluster.
 
+use super::contexts;
 use super::tokens::{PERSONAL_TOKEN_LIFETIME_MS, shell_quote};
-use super::{client_options, contexts, env_var};
 use crate::args::GlobalOptions;
 use crate::args::access::Login;
 use crate::error::CliError;
+use crate::verbs::{client_options, env_var};
 use crate::{input, output};
 use sched_client::{Client, ClientError, v1};
 use sched_core::ids::DEFAULT_NAMESPACE;
@@ -17,7 +18,7 @@ const TOKEN_BYTES_MAX: usize = 1024;
 /// The node on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
 
-pub(super) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
+pub(in crate::verbs) async fn log_in(global: &GlobalOptions, args: &Login) -> Result<(), CliError> {
     let (options, file) = (client_options(global)?, contexts::contexts_path()?);
     let hosts = login_addresses(global, args);
     let name = global.context.clone().unwrap_or_else(|| default_context_name(&hosts[0]));

@@ -1,10 +1,10 @@
 //! Verbs on identity providers. A change reads the provider, and writes it back if its generation is still the same.
 
 use super::tokens::read_grant;
-use super::{CommandContext, validate_names};
 use crate::args::sso::{AllowPeople, People, SetProvider, SsoVerb};
 use crate::args::value_name;
 use crate::error::CliError;
+use crate::verbs::{CommandContext, validate_names};
 use crate::view::access::format_provider;
 use crate::{input, output};
 use sched_client::v1;
@@ -12,7 +12,7 @@ use sched_core::limits::TEXT_BYTES_MAX;
 use std::collections::BTreeMap;
 use std::path::Path;
 
-pub(super) async fn run_sso_command(cluster: &CommandContext, verb: &SsoVerb) -> Result<(), CliError> {
+pub(in crate::verbs) async fn run_sso_command(cluster: &CommandContext, verb: &SsoVerb) -> Result<(), CliError> {
     match verb {
         SsoVerb::Set(args) => set(cluster, args).await,
         SsoVerb::Allow(args) => allow(cluster, args).await,

@@ -1,14 +1,18 @@
 //! Verbs on the cluster key.
 
-use super::{CommandContext, confirm, contexts, require_terminal};
+use super::contexts;
 use crate::args::access::RotateClusterKeyArgs;
 use crate::error::CliError;
 use crate::output;
+use crate::verbs::{CommandContext, confirm, require_terminal};
 use crate::view::access as view;
 use sched_client::{ClientError, v1};
 use sched_trust::Fingerprint;
 
-pub(super) async fn rotate_cluster_key(cluster: &CommandContext, args: &RotateClusterKeyArgs) -> Result<(), CliError> {
+pub(in crate::verbs) async fn rotate_cluster_key(
+    cluster: &CommandContext,
+    args: &RotateClusterKeyArgs,
+) -> Result<(), CliError> {
     if args.now && !args.yes {
         require_terminal("rotate-key --now locks out every client that does not get the new fingerprint")?;
         confirm(

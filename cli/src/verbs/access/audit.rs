@@ -1,11 +1,11 @@
 //! `audit`: shows the audit log.
 
-use super::{CommandContext, PAGE_ITEMS};
 use crate::args::Format;
 use crate::args::access::Audit;
 use crate::error::CliError;
 use crate::flags::request_field_usage_error;
 use crate::output;
+use crate::verbs::{CommandContext, PAGE_ITEMS};
 use crate::view::access as view;
 use futures::future::try_join;
 use sched_client::{Client, ClientError, v1};
@@ -59,7 +59,7 @@ impl Reader {
     }
 }
 
-pub(super) async fn audit(cluster: &CommandContext, args: &Audit) -> Result<(), CliError> {
+pub(in crate::verbs) async fn audit(cluster: &CommandContext, args: &Audit) -> Result<(), CliError> {
     let scope = cluster.request_scope(args.zone.tz.as_deref())?;
     let since = InstantOrAge::optional_unix_ms(&args.since, "since", &scope).map_err(request_field_usage_error)?;
     let parts = [v1::AuditPart::Cluster, v1::AuditPart::Tasks];

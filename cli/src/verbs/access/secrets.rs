@@ -1,15 +1,15 @@
 //! Verbs on secrets.
 
-use super::{CommandContext, validate_names};
 use crate::args::access::{SecretVerb, SetSecret};
 use crate::error::CliError;
+use crate::verbs::{CommandContext, validate_names};
 use crate::view::access as view;
 use crate::{input, output};
 use sched_client::v1;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_document::view::ChangedSecretView;
 
-pub(super) async fn run_secret_command(cluster: &CommandContext, verb: &SecretVerb) -> Result<(), CliError> {
+pub(in crate::verbs) async fn run_secret_command(cluster: &CommandContext, verb: &SecretVerb) -> Result<(), CliError> {
     match verb {
         SecretVerb::Set(args) => set(cluster, args).await,
         SecretVerb::List => {
