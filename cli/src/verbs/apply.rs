@@ -1,7 +1,7 @@
 //! `enqueue -f`: sends the tasks of a file in batches, and each whose name is taken to the call `Apply`, which changes it or leaves it alone.
 
 use super::export::is_unique;
-use super::order::{prerequisites, sort_parents_first};
+use super::order::{prerequisites, sort_upstream_first};
 use super::{CommandContext, current_folder, document_context, runs, tasks, to_submission, warnings};
 use crate::args::{Enqueue, PruneSelector};
 use crate::error::{CliError, REFUSED};
@@ -25,7 +25,7 @@ const FILE_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// Number of tasks from which on progress is shown.
 const PROGRESS_BAR_TASKS_MIN: usize = 100;
 /// Maximum number of refusals that are shown one by one; the rest is counted.
-const REFUSALS_PRINTED_MAX: usize = 20;
+const REJECTIONS_PRINTED_MAX: usize = 20;
 /// Maximum number of concurrent calls of `Apply`. They share log entries.
 const CONCURRENT_APPLIES_MAX: usize = 32;
 /// Tasks of a file that are read again because they have calendars or needs. Each is a call.
@@ -61,16 +61,16 @@ pub(super) async fn apply_text(
     args: &ApplyOptions,
 ) -> Result<(), CliError> {
     let (submissions, numbers) = parse_submissions(cluster, file, &name, text)?;
-    let mut refusals = RefusalPrinter { name, numbers, told: 0 };
+    let mut rejections = RejectionPrinter { name, numbers, told: 0 };
     let mut applied = if args.dry_run {
-        dry_run(cluster, &submissions, &mut refusals).await?
+        dry_run(cluster, &submissions, &mut rejections).await?
     } else {
-        submit(cluster, &submissions, &mut refusals).await?
+        submit(cluster, &submissions, &mut rejections).await?
     };
     warnings::print_from_node(cluster, applied.iter().map(|applied| &applied.task));
     let mut pruned = Vec::new();
     if let Some(prune) = &args.prune {
-        if refusals.told == 0 {
+        if rejections.told == 0 {
             pruned = find_tasks_to_prune(cluster, prune, &submissions).await?;
             let is_spared = |name: &String| {
                 args.spared.contains(name) || args.spared_prefixes.iter().any(|prefix| name.starts_with(prefix))
@@ -92,7 +92,7 @@ pub(super) async fn apply_text(
     applied.extend(pruned.into_iter().map(|task| AppliedTaskView::new(task, removed)));
     cluster.print(&applied[..], view::format_apply_results)?;
     if args.dry_run {
-        return refusals.outcome();
+        return rejections.outcome();
     }
     tasks::warn_about_live_runs(cluster, &ids).await;
     if args.wait {
@@ -100,14 +100,14 @@ pub(super) async fn apply_text(
             runs::wait_for_task(cluster, &TaskRef::Id(TaskId(task.task.id))).await?;
         }
     }
-    refusals.outcome()
+    rejections.outcome()
 }
 
 /// Sends the tasks, and prints the result of each.
 async fn submit(
     cluster: &CommandContext,
     submissions: &[Submission],
-    refusals: &mut RefusalPrinter,
+    rejections: &mut RejectionPrinter,
 ) -> Result<Vec<AppliedTaskView>, CliError> {
     let progress = progress_bar(submissions.len());
     // Where tasks follow others, each batch and each `Apply` waits for the one before.
@@ -133,11 +133,12 @@ async fn submit(
             // The rest of the file would fail the same way, each task after its own deadline.
             Err(error) if error.is_unreachable() => {
                 progress.finish_and_clear();
-                let done = format!("{}: {} of {} tasks are in, then", refusals.name, accepted.len(), submissions.len());
+                let done =
+                    format!("{}: {} of {} tasks are in, then", rejections.name, accepted.len(), submissions.len());
                 return Err(CliError::About(done, Box::new(error)));
             }
             Err(error) => {
-                progress.suspend(|| refusals.report(index, &submission.spec, &error));
+                progress.suspend(|| rejections.report(index, &submission.spec, &error));
             }
         }
         progress.inc(1);
@@ -237,7 +238,7 @@ fn parse_submissions(
         submissions.push(Submission { advise: index < ADVISED_TASKS_MAX, ..to_submission(task) });
     }
     let specs: Vec<&TaskSpec> = submissions.iter().map(|submission| &submission.spec).collect();
-    let order = sort_parents_first(&specs).map_err(|circle| {
+    let order = sort_upstream_first(&specs).map_err(|circle| {
         let names: Vec<&str> = circle.iter().filter_map(|place| specs[*place].name.as_deref()).collect();
         let what = match names[..] {
             [name] => format!("task {name} follows itself"),
@@ -281,7 +282,7 @@ async fn apply_task_if_name_may_be_taken(
 async fn dry_run(
     cluster: &CommandContext,
     submissions: &[Submission],
-    refusals: &mut RefusalPrinter,
+    rejections: &mut RejectionPrinter,
 ) -> Result<Vec<AppliedTaskView>, ClientError> {
     let (mut applied, mut created) = (Vec::new(), BTreeSet::new());
     for (index, submission) in submissions.iter().enumerate() {
@@ -300,7 +301,7 @@ async fn dry_run(
                 applied.push(dry_run_result(reply, spec));
             }
             Err(error) if error.is_unreachable() => return Err(error),
-            Err(error) => refusals.report(index, spec, &error),
+            Err(error) => rejections.report(index, spec, &error),
         }
     }
     Ok(applied)
@@ -333,18 +334,18 @@ fn created_result(accepted: v1::TaskReply, submission: &Submission) -> AppliedTa
 }
 
 /// Prints refusals as they arrive, up to a limit.
-struct RefusalPrinter {
+struct RejectionPrinter {
     name: String,
     /// The number of each task in the file.
     numbers: Vec<usize>,
     told: usize,
 }
 
-impl RefusalPrinter {
+impl RejectionPrinter {
     /// Prints why a task was refused; `index` is its place among those that were sent.
     fn report(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;
-        if self.told <= REFUSALS_PRINTED_MAX {
+        if self.told <= REJECTIONS_PRINTED_MAX {
             let called = spec.name.as_ref().map(|name| format!(" ({name})")).unwrap_or_default();
             let text = format!("schedcli: {}, task {}{called}: {error}", self.name, self.numbers[index]);
             output::print_message(&text);
@@ -354,7 +355,7 @@ impl RefusalPrinter {
     fn outcome(&self) -> Result<(), CliError> {
         match self.told {
             0 => Ok(()),
-            1..=REFUSALS_PRINTED_MAX => Err(CliError::AlreadyReported(REFUSED)),
+            1..=REJECTIONS_PRINTED_MAX => Err(CliError::AlreadyReported(REFUSED)),
             count => Err(CliError::Failed(format!("{}: {count} tasks were refused", self.name))),
         }
     }

@@ -72,11 +72,11 @@ async fn stream_backup(
     request: BackupRequest,
     mut write: impl FnMut(&[u8]) -> Result<(), CliError>,
 ) -> Result<BackupEnd, CliError> {
-    let mut pieces = cluster.client.backup(request).await?;
-    while let Some(piece) = pieces.next().await {
-        let piece = piece?;
-        write(&piece.data)?;
-        if let Some(end) = piece.end {
+    let mut chunks = cluster.client.backup(request).await?;
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk?;
+        write(&chunk.data)?;
+        if let Some(end) = chunk.end {
             return Ok(end);
         }
     }

@@ -1,7 +1,7 @@
 //! `export`: tasks as the documents that `enqueue -f` takes.
 
 use super::CommandContext;
-use super::order::{prerequisites, sort_parents_first};
+use super::order::{prerequisites, sort_upstream_first};
 use crate::args::{Export, Format};
 use crate::error::{CliError, REFUSED};
 use crate::output;
@@ -41,7 +41,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
             leave_out(task.id, &format!("{field} is not text, so no document can hold it"));
             continue;
         }
-        match replace_parent_ids_with_names(cluster, spec, &tasks).await {
+        match replace_upstream_ids_with_names(cluster, spec, &tasks).await {
             Ok(spec) => {
                 specs.push(spec);
                 exported.push(task);
@@ -53,7 +53,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     warn_about_other_clusters(&exported, &specs);
     let references: Vec<&TaskSpec> = specs.iter().collect();
     // Tasks of a cluster follow each other in a cycle only after changes that it does not refuse. Then any order is as good.
-    let order = sort_parents_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
+    let order = sort_upstream_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
     let documents: Vec<Document> = order.into_iter().map(|place| Document::from_spec(&specs[place])).collect();
     let format = match cluster.global.output {
         Format::Json => Format::Json,
@@ -117,7 +117,7 @@ async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v
 
 /// Names the tasks that a task follows, because another cluster gives them other ids. Those that cannot be named are
 /// [`ClientError::Invalid`].
-async fn replace_parent_ids_with_names(
+async fn replace_upstream_ids_with_names(
     cluster: &CommandContext,
     mut spec: TaskSpec,
     exported: &[v1::Task],

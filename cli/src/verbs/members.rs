@@ -19,21 +19,21 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) async fn run_cluster_command(
     cluster: &CommandContext,
     verb: &ClusterVerb,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<(), CliError> {
     let client = &cluster.client;
     let find_node = |word| wait_for_node(cluster, word, Duration::ZERO);
     let change = match verb {
-        ClusterVerb::Promote(of) => Change::Promote(wait_for_node(cluster, &of.node, patience).await?),
+        ClusterVerb::Promote(of) => Change::Promote(wait_for_node(cluster, &of.node, timeout).await?),
         ClusterVerb::Demote(of) => Change::Demote(find_node(&of.node).await?),
         ClusterVerb::Remove(of) => Change::Remove(find_node(&of.node).await?),
         ClusterVerb::Replace { old, new } => Change::Replace(ReplaceMember {
             old: find_node(old).await?,
-            new: wait_for_node(cluster, new, patience).await?,
+            new: wait_for_node(cluster, new, timeout).await?,
         }),
         // The call names the current leader, so that a retry after a lost reply does not transfer leadership again.
         ClusterVerb::HandOver => Change::HandOver(HandOver {
-            from: retry_while_not_ready("for a leader", patience, || find_leader(client)).await?,
+            from: retry_while_not_ready("for a leader", timeout, || find_leader(client)).await?,
         }),
         ClusterVerb::Nodes => return super::cluster::nodes(cluster).await,
         ClusterVerb::ResetClock => return super::cluster::reset_clock(cluster).await,
@@ -42,22 +42,22 @@ pub(super) async fn run_cluster_command(
         }
         ClusterVerb::RotateKey(args) => return trust::rotate_cluster_key(cluster, args).await,
         ClusterVerb::Backup(args) => return backup::back_up(cluster, args).await,
-        ClusterVerb::Upgrade => return upgrade(cluster, patience).await,
+        ClusterVerb::Upgrade => return upgrade(cluster, timeout).await,
     };
     let send = || client.call(v1::ChangeMembersRequest { change: Some(change) });
     let reply = match change {
         Change::Promote(new) | Change::Replace(ReplaceMember { new, .. }) => {
-            retry_while_not_ready(&format!("for node {new} to catch up"), patience, send).await?
+            retry_while_not_ready(&format!("for node {new} to catch up"), timeout, send).await?
         }
         _ => send().await?,
     };
     cluster.print(&reply.nodes[..], view::format_node_table)
 }
 
-async fn upgrade(cluster: &CommandContext, patience: Duration) -> Result<(), CliError> {
+async fn upgrade(cluster: &CommandContext, timeout: Duration) -> Result<(), CliError> {
     let client = &cluster.client;
     // The leader asks the nodes for their releases once a second, so it may not know the release of a node that was just restarted.
-    let reply = retry_while_not_ready("for the nodes", patience, || client.call(v1::UpgradeRequest::default())).await?;
+    let reply = retry_while_not_ready("for the nodes", timeout, || client.call(v1::UpgradeRequest::default())).await?;
     let level = reply.level;
     cluster.print(&BTreeMap::from([("level", level)]), |_| {
         if reply.raised {
@@ -68,13 +68,13 @@ async fn upgrade(cluster: &CommandContext, patience: Duration) -> Result<(), Cli
     })
 }
 
-/// Finds a node by its number, name or address, and waits up to `patience` for one that was just started. A mistyped name looks the same,
+/// Finds a node by its number, name or address, and waits up to `timeout` for one that was just started. A mistyped name looks the same,
 /// so a message is printed at once.
-async fn wait_for_node(cluster: &CommandContext, word: &str, patience: Duration) -> Result<u64, CliError> {
+async fn wait_for_node(cluster: &CommandContext, word: &str, timeout: Duration) -> Result<u64, CliError> {
     if let Ok(node) = word.parse() {
         return Ok(node);
     }
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     let mut said = false;
     loop {
         let nodes = cluster.client.confirmed_status().await?.nodes;
@@ -111,13 +111,13 @@ async fn find_leader(client: &Client) -> Result<u64, ClientError> {
     })
 }
 
-/// Repeats a call for up to `patience` while there is no leader, a member is behind, or the leader has not heard from it.
+/// Repeats a call for up to `timeout` while there is no leader, a member is behind, or the leader has not heard from it.
 async fn retry_while_not_ready<T, F: Future<Output = Result<T, ClientError>>>(
     what: &str,
-    patience: Duration,
+    timeout: Duration,
     ask: impl Fn() -> F,
 ) -> Result<T, ClientError> {
-    let end = Instant::now() + patience;
+    let end = Instant::now() + timeout;
     let mut said = false;
     loop {
         match ask().await {

@@ -19,7 +19,7 @@ pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
 ///
 /// # Errors
 /// Returns the places of tasks that follow each other in a circle.
-pub(super) fn sort_parents_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize>> {
+pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize>> {
     let named = specs.iter().enumerate().filter_map(|(place, spec)| {
         let name = spec.name.as_deref()?;
         Some(((spec.namespace.as_str(), name), place))
@@ -91,7 +91,7 @@ mod tests {
             let names = places.into_iter().filter_map(|place| specs[place].name.clone());
             names.collect::<Vec<String>>().join(" ")
         };
-        sort_parents_first(&specs.iter().collect::<Vec<_>>()).map(names).map_err(names)
+        sort_upstream_first(&specs.iter().collect::<Vec<_>>()).map(names).map_err(names)
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! Verbs on runs.
 
-use super::order::sort_parents_first;
+use super::order::sort_upstream_first;
 use super::{CommandContext, TaskOrRun, confirm, fetch_list, require_terminal, to_core_run_id};
 use crate::args::{
     Backfill, Cancel, DeleteHistory, Format, ListRuns, Logs, ResolveLostRunArgs, RunIdsArgs, RunNow, WaitArgs,
@@ -146,7 +146,7 @@ async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) ->
         }
     }
     // Only followers can form a cycle, and the cluster refuses to backfill them.
-    Ok(match sort_parents_first(&specs.iter().collect::<Vec<_>>()) {
+    Ok(match sort_upstream_first(&specs.iter().collect::<Vec<_>>()) {
         Ok(order) => order.into_iter().map(|place| names[place]).collect(),
         Err(_) => names,
     })

@@ -37,24 +37,24 @@ impl Client {
                 Err(error) => results.push(Some(Err(error))),
             }
         }
-        let mut answers = Vec::with_capacity(items.len());
+        let mut replies = Vec::with_capacity(items.len());
         let mut rest = items.as_slice();
         while !rest.is_empty() {
             let (batch, after) = rest.split_at(batch_len(rest));
             match self.submit_batch(batch).await {
-                Ok(results) => answers.extend(results),
+                Ok(results) => replies.extend(results),
                 // Keep the earlier answers: a caller that repeated those tasks under new keys would create them twice.
-                Err(error) if !answers.is_empty() => {
-                    answers.extend(rest.iter().map(|_| Err(error.clone())));
+                Err(error) if !replies.is_empty() => {
+                    replies.extend(rest.iter().map(|_| Err(error.clone())));
                     break;
                 }
                 Err(error) => return Err(error),
             }
             rest = after;
         }
-        let mut answers = answers.into_iter();
+        let mut replies = replies.into_iter();
         let in_order = |result: Option<_>| {
-            result.or_else(|| answers.next()).unwrap_or_else(|| Err(self.protocol_error("an item has no result")))
+            result.or_else(|| replies.next()).unwrap_or_else(|| Err(self.protocol_error("an item has no result")))
         };
         Ok(results.into_iter().map(in_order).collect())
     }

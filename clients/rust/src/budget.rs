@@ -10,7 +10,7 @@ const TOKENS_MAX: f64 = 32.0;
 /// Refill by time: enough for a single call at its longest pause.
 const TOKENS_PER_SECOND: f64 = 4.0;
 /// Refill by an answer. It is above 1, so that the waiting calls return to a healthy cluster in waves that double.
-const TOKENS_PER_ANSWER: f64 = 2.0;
+const TOKENS_PER_REPLY: f64 = 2.0;
 
 /// Tokens, and the time of their last refill.
 #[derive(Debug)]
@@ -21,8 +21,8 @@ impl RetryBudget {
         Self(Mutex::new((TOKENS_MAX, Instant::now())))
     }
 
-    pub(crate) fn record_answer(&self) {
-        self.0.lock().0 += TOKENS_PER_ANSWER;
+    pub(crate) fn record_reply(&self) {
+        self.0.lock().0 += TOKENS_PER_REPLY;
     }
 
     /// Takes a token, if there is one.

@@ -54,7 +54,7 @@ pub(crate) struct RetryingCaller {
 /// Outcome of one attempt.
 enum AttemptOutcome<T> {
     /// A reply, or a rejection that every other node would repeat.
-    Answered(Result<T, Failure>),
+    Replied(Result<T, Failure>),
     /// Try again: at once at `hint`, else at the next node.
     Again { hint: Option<Arc<KnownNode>>, pause: Duration },
     /// A server that is not a node answered.
@@ -70,7 +70,7 @@ struct AttemptHistory {
     /// An attempt may have been carried out although its answer is missing.
     maybe_done: bool,
     /// The last refusal that was worth another try.
-    last_refusal: Option<Failure>,
+    last_rejection: Option<Failure>,
 }
 
 impl RetryingCaller {
@@ -81,7 +81,7 @@ impl RetryingCaller {
         F: Future<Output = Result<Response<T>, Status>>,
     {
         let mut record =
-            AttemptHistory { started: Instant::now(), said: Vec::new(), maybe_done: false, last_refusal: None };
+            AttemptHistory { started: Instant::now(), said: Vec::new(), maybe_done: false, last_rejection: None };
         let mut deadline = record.started + call.deadline;
         // An attempt that the deadline cuts short gets no answer, and would turn "not sent" into "outcome unknown".
         let attempt_min = call.attempt_timeout.min(call.deadline / 10);
@@ -105,8 +105,8 @@ impl RetryingCaller {
                 // Time that a node spends in a requested wait does not count towards the deadline.
                 deadline += began.elapsed().min(call.poll);
                 match attempt {
-                    AttemptOutcome::Answered(reply) => {
-                        self.budget.record_answer();
+                    AttemptOutcome::Replied(reply) => {
+                        self.budget.record_reply();
                         return reply.map_err(ClientError::Refused);
                     }
                     AttemptOutcome::Again { hint, pause: asked_for } => {
@@ -162,20 +162,20 @@ impl RetryingCaller {
     {
         let began = Instant::now();
         let connection = target.connection()?;
-        let Ok(answer) = tokio::time::timeout_at(limit, send(&connection)).await else {
+        let Ok(reply) = tokio::time::timeout_at(limit, send(&connection)).await else {
             let waited = began.elapsed().as_secs_f64();
             record.record_error(target, format!("no answer within {waited:.1} s"));
             record.maybe_done = true;
             self.targets.record_unreachable(target);
             return Ok(AttemptOutcome::Again { hint: None, pause: Duration::ZERO });
         };
-        match answer {
+        match reply {
             Ok(response) => {
                 self.targets.record_success(target);
                 if let Some(leader) = metadata::leader(response.metadata()) {
                     self.targets.learn_leader(leader);
                 }
-                Ok(AttemptOutcome::Answered(Ok(response.into_inner())))
+                Ok(AttemptOutcome::Replied(Ok(response.into_inner())))
             }
             Err(status) => Ok(self.classify_error(target, &connection, &status, record)),
         }
@@ -201,12 +201,12 @@ impl RetryingCaller {
             .or(Some(failure.leader.as_str()).filter(|leader| metadata::is_address(leader)));
         let hint = leader.and_then(|leader| self.targets.learn_leader(leader));
         if !is_retryable(failure.kind()) {
-            return AttemptOutcome::Answered(Err(failure));
+            return AttemptOutcome::Replied(Err(failure));
         }
         record.record_error(target, failure.message.clone());
         record.maybe_done |= failure.kind() == FailureKind::OutcomeUnknown;
         let pause = Duration::from_millis(failure.retry_after_ms);
-        record.last_refusal = Some(failure);
+        record.last_rejection = Some(failure);
         AttemptOutcome::Again { hint, pause }
     }
 
@@ -276,7 +276,7 @@ impl AttemptHistory {
 
     /// Returns the error of a call whose deadline has passed. A refusal with a retry delay counts as an answer: the cluster is reachable.
     fn into_error(self, call: CallLimits) -> ClientError {
-        match self.last_refusal {
+        match self.last_rejection {
             Some(failure)
                 if matches!(failure.kind(), FailureKind::Overloaded | FailureKind::WorkerUnreachable)
                     && !(call.changes && self.maybe_done) =>

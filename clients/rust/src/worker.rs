@@ -102,7 +102,7 @@ pub struct Worker {
     prefetch: u32,
     labels: BTreeMap<String, String>,
     grace: Duration,
-    patience: Duration,
+    shutdown_timeout: Duration,
 }
 
 impl Worker {
@@ -117,7 +117,7 @@ impl Worker {
             prefetch: 0,
             labels: BTreeMap::new(),
             grace: STOP_GRACE_PERIOD_DEFAULT,
-            patience: SHUTDOWN_TIMEOUT_DEFAULT,
+            shutdown_timeout: SHUTDOWN_TIMEOUT_DEFAULT,
         }
     }
 
@@ -186,8 +186,8 @@ impl Worker {
 
     /// Sets the time for handlers to finish by themselves when the worker leaves ([`run_until`](Self::run_until)). The default is 20 s.
     #[must_use]
-    pub fn shutdown_timeout(mut self, patience: Duration) -> Self {
-        self.patience = patience;
+    pub fn shutdown_timeout(mut self, shutdown_timeout: Duration) -> Self {
+        self.shutdown_timeout = shutdown_timeout;
         self
     }
 
@@ -211,7 +211,7 @@ impl Worker {
         self.run_until(pending(), handler).await
     }
 
-    /// Runs the worker until `leave` is ready. Then it accepts no new runs, gives its handlers the time of `patience` to finish, and asks
+    /// Runs the worker until `leave` is ready. Then it accepts no new runs, gives its handlers the time of `timeout` to finish, and asks
     /// the remaining ones to stop. Returns when the cluster has recorded their results, at most some seconds after patience and grace.
     ///
     /// # Errors
@@ -228,13 +228,13 @@ impl Worker {
         F::Output: IntoHandlerResult,
     {
         let (given, credentials) = (self.endpoints.clone(), self.credentials.clone());
-        let (grace, patience) = (self.grace, self.patience);
+        let (grace, shutdown_timeout) = (self.grace, self.shutdown_timeout);
         let identity = self.into_identity()?;
         let credentials = builder::resolve_credentials(credentials)?;
         let addresses = endpoint::resolve_addresses(given.as_deref(), &credentials)?;
         let endpoints = addresses.into_iter().map(|address| address.authority).collect();
         let handler: Handler = Arc::new(move |job| handler(job).map(IntoHandlerResult::into_handler_result).boxed());
-        let mut handlers = HandlerHost::new(handler, identity.queues.clone(), grace, patience, leave.boxed());
+        let mut handlers = HandlerHost::new(handler, identity.queues.clone(), grace, shutdown_timeout, leave.boxed());
         let clock = WorkerClock::system();
         let mut engine = Engine::new(identity, handlers.journal(), RecoveredState::empty(), clock.time_since_boot());
         engine.handle(Event::Nodes(endpoints), clock.time_since_boot());

@@ -252,7 +252,7 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
         next_needs: None,
         policy_defaults: policy_defaults(&task.spec, &status.policy),
         by: task.by.clone(),
-        recent: status.recent.strip.outcomes().map(|marked| occurrence_outcome(marked).into()).collect(),
+        recent: status.recent.strip.outcomes().map(|outcome| occurrence_outcome(outcome).into()).collect(),
         finished_at_unix_ms: status.recent.finished_at.map(Timestamp::as_millis),
         failed_at_unix_ms: status.recent.failed_at.map(Timestamp::as_millis),
         missed_at_unix_ms: status.recent.missed_at.map(Timestamp::as_millis),
@@ -262,8 +262,8 @@ pub fn task(id: TaskId, task: &Task, status: &TaskStatus) -> v1::Task {
 }
 
 /// Outcome of an occurrence.
-pub fn occurrence_outcome(mark: OccurrenceOutcome) -> v1::Mark {
-    match mark {
+pub fn occurrence_outcome(outcome: OccurrenceOutcome) -> v1::Mark {
+    match outcome {
         OccurrenceOutcome::Finished => v1::Mark::Finished,
         OccurrenceOutcome::Failed => v1::Mark::Failed,
         OccurrenceOutcome::Cancelled => v1::Mark::Cancelled,

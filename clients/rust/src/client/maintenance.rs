@@ -23,10 +23,10 @@ impl Client {
         request: v1::BackupRequest,
     ) -> Result<BoxStream<'static, Result<v1::BackupChunk, ClientError>>, ClientError> {
         let send = |node: &Connection| node.stub().stream(tonic::Request::new(request.clone()));
-        let pieces = self.caller.call(self.limits(Call::Backup).for_long_call(), send).await?;
+        let chunks = self.caller.call(self.limits(Call::Backup).for_long_call(), send).await?;
         let (client, began) = (self.clone(), Instant::now());
-        let pieces = pieces.map_err(move |status| client.broken_stream_error(&status, began));
-        Ok(pieces.boxed())
+        let chunks = chunks.map_err(move |status| client.broken_stream_error(&status, began));
+        Ok(chunks.boxed())
     }
 
     fn broken_stream_error(&self, status: &Status, began: Instant) -> ClientError {

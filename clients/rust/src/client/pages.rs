@@ -26,7 +26,7 @@ impl Client {
     pub async fn forward(&self, request: &Request<Bytes>) -> Result<Response<Body>, ClientError> {
         let begun = Instant::now();
         let options = self.caller.options;
-        let patience = match *request.method() {
+        let attempt_timeout = match *request.method() {
             Method::GET => options.deadline,
             _ => ACTION_TIMEOUT.max(options.deadline),
         };
@@ -35,7 +35,7 @@ impl Client {
             for target in self.caller.targets.in_preferred_order() {
                 let service = target.connection()?.service();
                 let sent = service.oneshot(to_node_request(request));
-                let what = match timeout(patience, sent).await {
+                let what = match timeout(attempt_timeout, sent).await {
                     Ok(Ok(response)) => return Ok(response.map(Body::new)),
                     // The error itself only says that the connection failed.
                     Ok(Err(error)) => error.source().map_or_else(|| error.to_string(), ToString::to_string),

@@ -33,7 +33,7 @@ pub(super) struct HandlerTimeLimits {
 /// Runs an attempt to its end. Dropping the future drops the handler's.
 pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limits: HandlerTimeLimits) -> RunResult {
     let started_at = clock::wall_time();
-    let said = job.said.clone();
+    let output = job.output.clone();
     let (run, token) = (job.run_id(), job.token());
     // A task of its own: one that blocks its thread does not hide that its time is over.
     let mut work = JoinSet::new();
@@ -42,7 +42,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
         // First: one that is done is not dropped.
         biased;
         ended = work.join_next() => ended,
-        () = wait_until_overdue(&stopper, &said, limits) => None,
+        () = wait_until_overdue(&stopper, &output, limits) => None,
     };
     let mut left_behind = false;
     if ended.is_none() {
@@ -57,9 +57,9 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
             }
         }
     }
-    let answer = ended.and_then(|ended| join_result_to_handler_result(ended, run, token));
-    let (verdict, result) = decide_verdict(answer, stopper.cause(), left_behind);
-    let output_tail = said.finish();
+    let returned = ended.and_then(|ended| join_result_to_handler_result(ended, run, token));
+    let (verdict, result) = decide_verdict(returned, stopper.cause(), left_behind);
+    let output_tail = output.finish();
     RunResult { output_tail, result, ..RunResult::new(verdict, started_at, clock::wall_time()) }
 }
 
@@ -70,7 +70,7 @@ fn join_result_to_handler_result(
     token: AttemptToken,
 ) -> Option<HandlerResult> {
     match ended {
-        Ok(answer) => Some(answer),
+        Ok(returned) => Some(returned),
         Err(error) if error.is_cancelled() => None,
         Err(error) => {
             tracing::error!(%run, attempt = %token, "a handler panicked");
@@ -81,22 +81,22 @@ fn join_result_to_handler_result(
 }
 
 /// Completes when the handler's time is over: it was asked to stop, by a user or because of a limit, and the grace period has passed too.
-async fn wait_until_overdue(stopper: &StopRequester, said: &AttemptOutput, limits: HandlerTimeLimits) {
+async fn wait_until_overdue(stopper: &StopRequester, output: &AttemptOutput, limits: HandlerTimeLimits) {
     let mut signal = stopper.signal();
     tokio::select! {
         () = signal.wait_for_urgency(StopUrgency::Terminate) => {}
-        cause = wait_for_limit(said, limits) => stopper.escalate(StopUrgency::Terminate, cause),
+        cause = wait_for_limit(output, limits) => stopper.escalate(StopUrgency::Terminate, cause),
     }
     // Whichever comes first.
     let _ = timeout(limits.grace, signal.wait_for_urgency(StopUrgency::Kill)).await;
 }
 
 /// Waits until a limit is reached. A limit beyond the clock's range is never reached.
-async fn wait_for_limit(said: &AttemptOutput, limits: HandlerTimeLimits) -> StopCause {
+async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> StopCause {
     let after = |start: Instant, limit: Option<Duration>| limit.and_then(|limit| start.checked_add(limit));
     let over_at = after(Instant::now(), limits.time);
     loop {
-        let silent_at = after(said.last_progress_at(), limits.progress);
+        let silent_at = after(output.last_progress_at(), limits.progress);
         let Some(next) = over_at.into_iter().chain(silent_at).min() else {
             return std::future::pending().await;
         };
@@ -104,7 +104,7 @@ async fn wait_for_limit(said: &AttemptOutput, limits: HandlerTimeLimits) -> Stop
         match (limits.time, limits.progress) {
             (Some(limit), _) if over_at == Some(next) => return StopCause::TimeLimit(limit),
             // A progress report in the meantime moves the deadline.
-            (_, Some(limit)) if after(said.last_progress_at(), limits.progress) <= Some(next) => {
+            (_, Some(limit)) if after(output.last_progress_at(), limits.progress) <= Some(next) => {
                 return StopCause::NoProgress(limit);
             }
             _ => {}
@@ -113,8 +113,8 @@ async fn wait_for_limit(said: &AttemptOutput, limits: HandlerTimeLimits) -> Stop
 }
 
 /// Combines the handler's answer with the cause of the stop request.
-fn decide_verdict(answer: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
-    let verdict = match answer {
+fn decide_verdict(returned: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
+    let verdict = match returned {
         Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result)),
         Some(HandlerResult::Failed(reason)) => Verdict::Failure { reason },
         Some(HandlerResult::GiveUp(reason)) => Verdict::GiveUp { reason },
@@ -157,9 +157,9 @@ mod tests {
             (None, Some(limit), failure(&limit.describe())),
             (None, Some(StopCause::Leaving), StopCause::Leaving.verdict()),
         ];
-        for (answer, cause, verdict) in rows {
-            let shown = format!("{answer:?} {cause:?}");
-            assert_eq!(decide_verdict(answer, cause, false).0, verdict, "{shown}");
+        for (returned, cause, verdict) in rows {
+            let shown = format!("{returned:?} {cause:?}");
+            assert_eq!(decide_verdict(returned, cause, false).0, verdict, "{shown}");
         }
         let (verdict, result) = decide_verdict(Some(HandlerResult::Done(vec![0; 16_385])), None, false);
         assert_eq!(verdict, Verdict::Success);

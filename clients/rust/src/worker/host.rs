@@ -29,7 +29,7 @@ struct StartedAttempt {
     run: RunId,
     attempt: u32,
     stopper: StopRequester,
-    said: Arc<AttemptOutput>,
+    output: Arc<AttemptOutput>,
 }
 
 /// See the module.
@@ -37,7 +37,7 @@ pub(super) struct HandlerHost {
     handler: Handler,
     queues: BTreeSet<String>,
     grace: Duration,
-    patience: Duration,
+    shutdown_timeout: Duration,
     /// Ready when the worker is to leave.
     leave: BoxFuture<'static, ()>,
     is_leaving: bool,
@@ -45,7 +45,7 @@ pub(super) struct HandlerHost {
     tasks: JoinSet<(AttemptToken, RunResult)>,
     running: BTreeMap<AttemptToken, StartedAttempt>,
     ended: VecDeque<StartedAttempt>,
-    heard: Arc<PendingProgress>,
+    pending_progress: Arc<PendingProgress>,
     progress_at: Instant,
     progress_due: bool,
 }
@@ -55,21 +55,21 @@ impl HandlerHost {
         handler: Handler,
         queues: BTreeSet<String>,
         grace: Duration,
-        patience: Duration,
+        shutdown_timeout: Duration,
         leave: BoxFuture<'static, ()>,
     ) -> Self {
         Self {
             handler,
             queues,
             grace,
-            patience,
+            shutdown_timeout,
             leave,
             is_leaving: false,
             journal: MemoryJournal::new(),
             tasks: JoinSet::new(),
             running: BTreeMap::new(),
             ended: VecDeque::new(),
-            heard: Arc::default(),
+            pending_progress: Arc::default(),
             progress_at: Instant::now(),
             progress_due: false,
         }
@@ -103,9 +103,13 @@ impl HandlerHost {
         let Action::Worker(action) = job.action.clone() else { return };
         let token = job.token;
         let stopper = StopRequester::new();
-        let said = Arc::new(AttemptOutput::new(job.token, self.heard.clone()));
-        let running =
-            StartedAttempt { run: job.run, attempt: job.attempt_number, stopper: stopper.clone(), said: said.clone() };
+        let output = Arc::new(AttemptOutput::new(job.token, self.pending_progress.clone()));
+        let running = StartedAttempt {
+            run: job.run,
+            attempt: job.attempt_number,
+            stopper: stopper.clone(),
+            output: output.clone(),
+        };
         self.running.insert(job.token, running);
         let limits = HandlerTimeLimits {
             time: job.time_limit,
@@ -113,8 +117,8 @@ impl HandlerHost {
             grace: self.grace,
         };
         let deadline = job.time_limit.and_then(|limit| Instant::now().checked_add(limit));
-        let facts = JobInfo { job, action, deadline };
-        let handed = Job { facts: Arc::new(facts), stop: stopper.signal(), said };
+        let info = JobInfo { job, action, deadline };
+        let handed = Job { info: Arc::new(info), stop: stopper.signal(), output };
         let done = attempt::run(self.handler.clone(), handed, stopper, limits);
         self.tasks.spawn(done.map(move |result| (token, result)));
     }
@@ -142,7 +146,7 @@ impl WorkerHost for HandlerHost {
                 }
             }
             // The next leader has not heard of any progress.
-            EngineCommand::Opened => self.running.keys().for_each(|token| self.heard.insert(*token)),
+            EngineCommand::Opened => self.running.keys().for_each(|token| self.pending_progress.insert(*token)),
             EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }
     }
@@ -154,14 +158,14 @@ impl WorkerHost for HandlerHost {
         tokio::select! {
             // A task is aborted only when the worker itself ends.
             Some(Ok((token, result))) = self.tasks.join_next() => self.finish_attempt(token, result),
-            () = self.heard.wait(self.progress_at) => {
+            () = self.pending_progress.wait(self.progress_at) => {
                 self.progress_at = Instant::now() + PROGRESS_INTERVAL;
                 self.progress_due = true;
                 Event::Tick
             }
             () = &mut self.leave, if !self.is_leaving => {
                 self.is_leaving = true;
-                Event::Leave(self.patience)
+                Event::Leave(self.shutdown_timeout)
             }
         }
     }
@@ -175,7 +179,7 @@ impl WorkerHost for HandlerHost {
         let is_wanted =
             |known: &&StartedAttempt| known.run == run && [0, known.attempt].contains(&request.attempt_number);
         match self.running.values().chain(&self.ended).filter(is_wanted).max_by_key(|known| known.attempt) {
-            Some(found) => found.said.clone().read(request, found.attempt).boxed(),
+            Some(found) => found.output.clone().read(request, found.attempt).boxed(),
             None => ready(output_error_chunk(&request, pb::OutputStatus::NotFound, String::new())).boxed(),
         }
     }
@@ -184,10 +188,10 @@ impl WorkerHost for HandlerHost {
         if !std::mem::take(&mut self.progress_due) {
             return Vec::new();
         }
-        let heard = self.heard.take().into_iter();
-        let newest = heard.filter_map(|token| {
+        let pending_progress = self.pending_progress.take().into_iter();
+        let newest = pending_progress.filter_map(|token| {
             let running = self.running.get(&token)?;
-            let (percent, message) = running.said.latest_progress()?;
+            let (percent, message) = running.output.latest_progress()?;
             Some(pb::Progress { attempt: Some(attempt_to_wire(running.run, token)), percent, message })
         });
         newest.collect()

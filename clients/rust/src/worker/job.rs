@@ -27,9 +27,9 @@ const CHUNK_BYTES_MAX: usize = 256 * 1024;
 /// One attempt of a run, as its handler sees it. Clones are the same attempt.
 #[derive(Clone, Debug)]
 pub struct Job {
-    pub(super) facts: Arc<JobInfo>,
+    pub(super) info: Arc<JobInfo>,
     pub(super) stop: StopSignal,
-    pub(super) said: Arc<AttemptOutput>,
+    pub(super) output: Arc<AttemptOutput>,
 }
 
 /// Data that does not change while it runs.
@@ -43,12 +43,12 @@ pub(super) struct JobInfo {
 impl Job {
     /// Returns the queue it came from.
     pub fn queue(&self) -> &str {
-        &self.facts.action.queue
+        &self.info.action.queue
     }
 
     /// Returns the payload as it was submitted; empty when there was none.
     pub fn payload(&self) -> &[u8] {
-        &self.facts.action.payload
+        &self.info.action.payload
     }
 
     /// Reads the payload as JSON; none stands for `null`.
@@ -65,76 +65,76 @@ impl Job {
 
     /// Returns the run: the same for all attempts, so that it serves as a key against doing the same work twice.
     pub fn run_id(&self) -> RunId {
-        self.facts.job.run
+        self.info.job.run
     }
 
     /// Returns which attempt of the run this is, from 1.
     pub fn attempt(&self) -> u32 {
-        self.facts.job.attempt_number
+        self.info.job.attempt_number
     }
 
     /// Returns the attempt's token. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest token it has
     /// seen can refuse requests of attempts that were given up.
     pub fn token(&self) -> AttemptToken {
-        self.facts.job.token
+        self.info.job.token
     }
 
     /// Returns the task's namespace.
     pub fn namespace(&self) -> &str {
-        &self.facts.job.namespace
+        &self.info.job.namespace
     }
 
     /// Returns the task's name, if it has one.
     pub fn task_name(&self) -> Option<&str> {
-        self.facts.job.task_name.as_deref()
+        self.info.job.task_name.as_deref()
     }
 
     /// Returns the run's scheduled time, however late it started.
     pub fn scheduled_at(&self) -> Timestamp {
-        self.facts.job.scheduled_at
+        self.info.job.scheduled_at
     }
 
     /// Returns when the task's time limit is over, if it has one: then the handler is asked to stop, and dropped after the worker's grace.
     pub fn deadline(&self) -> Option<Instant> {
-        self.facts.deadline
+        self.info.deadline
     }
 
     /// Returns the longest time without [`progress`](Self::report_progress), if the task sets one. After it, the handler is asked to stop, and
     /// dropped after the worker's grace. Log lines do not count as progress.
     pub fn progress_timeout(&self) -> Option<Duration> {
-        self.facts.action.progress_timeout_ms.map(Duration::from_millis)
+        self.info.action.progress_timeout_ms.map(Duration::from_millis)
     }
 
     /// Returns the parameters of a manual trigger, or of the run that it follows.
     pub fn params(&self) -> &[(String, String)] {
-        &self.facts.job.params
+        &self.info.job.params
     }
 
     /// Returns the results of the runs that it follows or needs, by task name.
     pub fn inputs(&self) -> &BTreeMap<String, Bytes> {
-        &self.facts.job.inputs
+        &self.info.job.inputs
     }
 
     /// Returns the run that it follows, if its task runs after each run of others.
     pub fn follows(&self) -> Option<RunId> {
-        self.facts.job.follows
+        self.info.job.follows
     }
 
     /// Returns the trace to which the attempt belongs. Its text is the value of the header `traceparent`, for the handler's own spans and calls.
     pub fn trace(&self) -> Option<TraceContext> {
-        self.facts.job.trace
+        self.info.job.trace
     }
 
     /// Reports progress: `schedcli get` and `schedcli runs` show the newest, `schedcli logs` all.
     ///
     /// It is cheap: if reports come faster than they can be sent, only the newest is sent. `percent` is cut to 100, the message to 4 KiB.
     pub fn report_progress(&self, percent: impl Into<Option<u32>>, message: impl Into<String>) {
-        self.said.report_progress(percent.into(), message.into());
+        self.output.report_progress(percent.into(), message.into());
     }
 
     /// Writes a line of output, for `schedcli logs`. The last 64 KiB are kept while it runs, the last 16 KiB with the run.
     pub fn log(&self, line: impl AsRef<str>) {
-        self.said.log(line.as_ref());
+        self.output.log(line.as_ref());
     }
 
     /// Whether it shall stop.
@@ -213,7 +213,7 @@ impl IntoHandlerResult for () {
 impl<T: IntoHandlerResult, E: fmt::Display> IntoHandlerResult for Result<T, E> {
     fn into_handler_result(self) -> HandlerResult {
         match self {
-            Ok(answer) => answer.into_handler_result(),
+            Ok(returned) => returned.into_handler_result(),
             Err(error) => HandlerResult::Failed(error.to_string()),
         }
     }
@@ -251,7 +251,7 @@ impl PendingProgress {
 #[derive(Debug)]
 pub(super) struct AttemptOutput {
     token: AttemptToken,
-    heard: Arc<PendingProgress>,
+    pending_progress: Arc<PendingProgress>,
     inner: Mutex<AttemptOutputState>,
     /// The output has grown or ended.
     written: Notify,
@@ -266,10 +266,10 @@ struct AttemptOutputState {
 }
 
 impl AttemptOutput {
-    pub(super) fn new(token: AttemptToken, heard: Arc<PendingProgress>) -> Self {
+    pub(super) fn new(token: AttemptToken, pending_progress: Arc<PendingProgress>) -> Self {
         Self {
             token,
-            heard,
+            pending_progress,
             inner: Mutex::new(AttemptOutputState {
                 progress: None,
                 progressed_at: Instant::now(),
@@ -293,7 +293,7 @@ impl AttemptOutput {
             inner.progressed_at = Instant::now();
         }
         self.written.notify_waiters();
-        self.heard.insert(self.token);
+        self.pending_progress.insert(self.token);
     }
 
     fn log(&self, line: &str) {
@@ -333,15 +333,15 @@ impl AttemptOutput {
         loop {
             // Before looking, so that nothing is missed.
             written.as_mut().enable();
-            let piece = self.inner.lock().output.read(request.offset, limit);
-            if !piece.data.is_empty() || piece.end || timeout_at(until, written.as_mut()).await.is_err() {
+            let chunk = self.inner.lock().output.read(request.offset, limit);
+            if !chunk.data.is_empty() || chunk.end || timeout_at(until, written.as_mut()).await.is_err() {
                 return pb::OutputChunk {
                     request: request.request,
                     status: pb::OutputStatus::Ok.into(),
-                    offset: piece.offset,
-                    data: piece.data,
-                    next_offset: piece.next_offset,
-                    end: piece.end,
+                    offset: chunk.offset,
+                    data: chunk.data,
+                    next_offset: chunk.next_offset,
+                    end: chunk.end,
                     attempt_number,
                     ..Default::default()
                 };
@@ -371,14 +371,14 @@ mod tests {
 
     #[test]
     fn progress_reports_of_one_attempt_are_coalesced() {
-        let heard = Arc::new(PendingProgress::default());
+        let pending_progress = Arc::new(PendingProgress::default());
         let token = AttemptToken { index: 3, position: 1 };
-        let said = AttemptOutput::new(token, heard.clone());
+        let output = AttemptOutput::new(token, pending_progress.clone());
         for percent in 0..200 {
-            said.report_progress(Some(percent), "x".into());
+            output.report_progress(Some(percent), "x".into());
         }
-        assert_eq!(heard.take(), BTreeSet::from([token]));
-        assert_eq!(heard.take(), BTreeSet::new());
-        assert_eq!(said.latest_progress(), Some((Some(100), "x".into())), "there is nothing beyond 100");
+        assert_eq!(pending_progress.take(), BTreeSet::from([token]));
+        assert_eq!(pending_progress.take(), BTreeSet::new());
+        assert_eq!(output.latest_progress(), Some((Some(100), "x".into())), "there is nothing beyond 100");
     }
 }
