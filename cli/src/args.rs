@@ -1,4 +1,7 @@
 //! Command line arguments. The doc comments here are the help texts.
+//!
+//! clap derives the parser, help and completions from these types, so they cannot disagree. The flags that describe a task are not listed
+//! here: `flags` builds them from the fields of a task document.
 
 pub(crate) mod access;
 pub(crate) mod alerts;
@@ -57,7 +60,7 @@ const VERB_GROUPS: [(&str, &str); 7] = [
     ("completions", "Shell"),
 ];
 
-/// Returns the command line with its verbs in groups, which clap has only for flags.
+/// Returns the command line, with a help text that lists the verbs under headings. clap itself has headings only for flags.
 pub(crate) fn command() -> clap::Command {
     let command = Cli::command();
     let styles = command.get_styles();
@@ -74,7 +77,8 @@ pub(crate) fn command() -> clap::Command {
     command.help_template(template)
 }
 
-/// Refuses `--namespace` where it has no effect: `clear-spool -n shop` would clear all. `SCHED_NAMESPACE` is a default, and may be set.
+/// Rejects `--namespace` where it has no effect: `clear-spool -n shop` would clear the spool of every namespace. The variable
+/// `SCHED_NAMESPACE` is only a default, so it is always accepted.
 pub(crate) fn check_namespace_flag(cli: Cli, matches: &clap::ArgMatches) -> Result<Cli, clap::Error> {
     use Verb::*;
     let has_effect = match &cli.verb {
@@ -541,7 +545,7 @@ pub(crate) fn value_name(value: impl ValueEnum) -> String {
     value.to_possible_value().map(|word| word.get_name().to_owned()).unwrap_or_default()
 }
 
-/// Parses a number that counts from 1.
+/// Parses a whole number of at least 1.
 fn parse_positive(text: &str) -> Result<u32, String> {
     match parse_integer(text)? {
         0 => Err(format!("{text:?} is less than 1; expected for example 10")),

@@ -1,14 +1,17 @@
 //! Errors, and their exit codes.
+//!
+//! Verbs return an error instead of exiting, so that `main` prints it and picks the exit code in one place. Scripts rely on these codes to
+//! tell a rejected call from an unreachable cluster.
 
 use sched_client::ClientError;
 use std::fmt;
 use std::io;
 
-/// Refused by the cluster, or the awaited task or run has failed.
+/// Rejected by the cluster, or the awaited task or run has failed.
 pub(crate) const REFUSED: u8 = 1;
 /// Wrong usage; nothing was sent.
 pub(crate) const USAGE: u8 = 2;
-/// No node answered.
+/// No node replied.
 pub(crate) const UNREACHABLE: u8 = 3;
 /// No such task or run.
 const NOT_FOUND: u8 = 4;
@@ -43,12 +46,12 @@ pub(crate) enum CliError {
 }
 
 impl CliError {
-    /// Returns wrong usage with the message of another error.
+    /// Returns a usage error with the given message.
     pub(crate) fn usage(problem: impl fmt::Display) -> Self {
         CliError::Usage(problem.to_string())
     }
 
-    /// Returns a conversion of an error into wrong usage of `subject`, which is a flag or a file.
+    /// Returns a function for `map_err` that makes a usage error about `subject`, such as a flag or a file.
     pub(crate) fn usage_of<E: fmt::Display>(subject: impl fmt::Display) -> impl Fn(E) -> Self {
         move |problem| CliError::Usage(format!("{subject}: {problem}"))
     }
@@ -65,7 +68,7 @@ impl CliError {
             },
             CliError::NotFound(_) => NOT_FOUND,
             CliError::AlreadyReported(code) => *code,
-            // The reader has seen enough: `schedcli list | head`.
+            // A closed pipe is not an error: in `schedcli list | head`, the reader stops on purpose.
             CliError::Output(error) if error.kind() == io::ErrorKind::BrokenPipe => 0,
             CliError::Output(_) | CliError::Failed(_) => REFUSED,
         }

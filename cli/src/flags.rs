@@ -1,4 +1,7 @@
 //! Flags that describe a task: one for each field of a task document, from the table in `sched-document`.
+//!
+//! The flags fill a document, which is then checked like one from a file. So a new field needs no code here, and errors only need their
+//! field names replaced by flags.
 
 use crate::error::CliError;
 use crate::input;
@@ -33,7 +36,7 @@ pub(crate) fn flag_name(name: &str) -> String {
 
 /// Returns the name of a field on the command line.
 fn flag_for_field(name: &str) -> Option<String> {
-    // A field that `update` removes is named by its flag, too.
+    // `unset` is not a field of a document, but errors of `update` name it like one.
     if name == "unset" {
         return Some("--unset".to_owned());
     }
@@ -56,12 +59,12 @@ pub(crate) fn replace_fields_with_flags(message: &str) -> String {
     front + &parts.collect::<String>()
 }
 
-/// Returns the mistake in a flag.
+/// Turns a rejected document into a usage error that names flags instead of fields.
 pub(crate) fn usage_error(reject: Rejection) -> CliError {
     CliError::Usage(replace_fields_with_flags(&reject.to_string()))
 }
 
-/// Returns the mistake in a field of a request, whose flag has its name.
+/// Turns a rejected request into a usage error. Each field of a request has a flag of the same name.
 pub(crate) fn request_field_usage_error(reject: Rejection) -> CliError {
     match reject {
         Rejection::Invalid { field, problem } => {
@@ -80,7 +83,7 @@ fn help_heading(field: &Field) -> &'static str {
     }
 }
 
-/// Returns the fields for kinds of actions that exclude each other: all but the command, which a container can have.
+/// Returns the action fields that exclude each other. The command is not among them, because it can be combined with an image.
 pub(crate) fn exclusive_action_fields() -> impl Iterator<Item = &'static str> {
     ACTION_FIELDS.into_iter().filter(|kind| *kind != name::ACTION_COMMAND)
 }
@@ -126,7 +129,7 @@ fn read_document(matches: &ArgMatches, wanted: impl Fn(&Field) -> bool) -> Docum
 /// The group of all flags that describe a task.
 pub(crate) const TASK_FLAGS_GROUP: &str = "task";
 
-/// Every field. The namespace is a flag of all verbs.
+/// The flags for all fields of a task, except the namespace, which is a global flag.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct TaskFlags(pub(crate) Document);
 

@@ -1,6 +1,9 @@
 //! Hints for invalid command lines: habits from other tools, and words that a shell has split.
+//!
+//! clap suggests only words with a similar spelling, so these hints go by meaning. They are printed after clap's error, and never change
+//! what is accepted.
 
-/// Verbs of other tools, with ours.
+/// Verbs of other tools, each with its equivalent in `schedcli`.
 const VERB_SUGGESTIONS: [(&str, &str); 26] = [
     ("add", "enqueue"),
     ("submit", "enqueue"),
@@ -30,7 +33,7 @@ const VERB_SUGGESTIONS: [(&str, &str); 26] = [
     ("backup", "cluster backup"),
 ];
 
-/// Returns advice about the words after the program's name, of which `unexpected` was one too many.
+/// Returns a hint for an invalid command line. `words` are its arguments, and `unexpected` is the argument that clap rejected.
 pub(crate) fn usage_hint(words: &[String], unexpected: Option<&str>) -> Option<String> {
     let verb = words.iter().find(|word| !word.starts_with('-'))?;
     if let Some((_, ours)) = VERB_SUGGESTIONS.iter().find(|(theirs, _)| theirs == verb) {

@@ -1,17 +1,19 @@
 //! Input that must not be an argument, where others could see it: read from files, standard input or the terminal.
+//!
+//! Files and standard input are read with a size limit, so that a wrong path cannot exhaust memory.
 
 use crate::error::CliError;
 use std::io::{IsTerminal as _, Read};
 use std::path::Path;
 
-/// Reads a file, but no more than could ever be accepted.
+/// Reads a file, and fails if it has more than `bytes_max` bytes.
 pub(crate) fn read_file(path: &Path, bytes_max: usize) -> Result<Vec<u8>, String> {
     let file = std::fs::File::open(path).map_err(|error| error.to_string())?;
     read_limited(file, bytes_max)
 }
 
-/// Reads a file, or standard input for `-`, and returns its name for messages and its bytes. One byte more than `bytes_max` shows that
-/// it is too large.
+/// Reads a file, or standard input for `-`, and returns a name for messages with the bytes. It reads up to `bytes_max + 1` bytes, so that
+/// the caller can detect input that is too large.
 pub(crate) fn read_file_or_stdin(file: &Path, bytes_max: usize) -> Result<(String, Vec<u8>), CliError> {
     let is_stdin = file.as_os_str() == "-";
     let name = if is_stdin { "standard input".to_owned() } else { file.display().to_string() };
@@ -45,7 +47,7 @@ fn read_limited(source: impl Read, bytes_max: usize) -> Result<Vec<u8>, String> 
     Ok(bytes)
 }
 
-/// Leaves out the newline that editors and `echo` put at the end of a text. Other bytes stay as they are.
+/// Leaves out the newline that editors and `echo` put at the end of a string. Other bytes stay as they are.
 pub(crate) fn strip_trailing_newline(mut bytes: Vec<u8>) -> Vec<u8> {
     if std::str::from_utf8(&bytes).is_ok() && bytes.last() == Some(&b'\n') {
         bytes.pop();

@@ -17,7 +17,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, UNIX_EPOCH};
 use tempfile::NamedTempFile;
 
-/// The variable with a folder that stands for `/`.
+/// Environment variable with a folder that replaces `/` in all paths of this module.
 const ROOT_VARIABLE: &str = "SCHED_IMPORT_ROOT";
 pub(crate) const CRONTAB_PATHS: [&str; 5] =
     ["etc/crontab", "etc/cron.d", "var/spool/cron", "var/spool/cron/crontabs", "var/spool/cron/tabs"];
@@ -30,7 +30,8 @@ const UNIT_PATHS: [&str; 5] = [
 ];
 const DROP_IN_TEXT: &str =
     "# This timer is taken over by sched. `schedcli import undo` gives it back.\n[Unit]\nConditionPathExists=!/\n";
-/// The part of a minute in which its jobs have started, and a change is complete before cron reads its files for the next one.
+/// The part of each minute in which a crontab can be changed safely: cron has started this minute's jobs, and does not yet read its files
+/// for the next minute.
 const QUIET_MS: std::ops::Range<i64> = 5000..50_000;
 
 /// Returns a path of this machine, given without its first `/`.
@@ -104,7 +105,8 @@ fn write_draft(path: &Path, content: &[u8], mut mode: u32) -> io::Result<NamedTe
     Ok(draft)
 }
 
-/// Replaces a file in one step, or creates it with `mode`. The time of its folder changes, by which cron notices the crontabs of users.
+/// Replaces a file atomically, or creates it with `mode`. This also updates the folder's modification time, which is how cron notices a
+/// changed crontab of a user.
 pub(crate) fn replace_file(path: &Path, content: impl AsRef<[u8]>, mode: u32) -> Result<(), CliError> {
     let target = fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
     let replace = || -> io::Result<()> {
@@ -118,7 +120,7 @@ fn drop_in_folder(unit: &str) -> PathBuf {
     resolve(&format!("etc/systemd/system/{unit}.d"))
 }
 
-/// Reads a crontab. One that was deleted is empty.
+/// Reads a crontab. A deleted file counts as empty.
 fn read_crontab(path: &str) -> Result<Vec<u8>, CliError> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
@@ -130,7 +132,8 @@ fn systemctl(arguments: &[&str]) -> Result<String, CliError> {
     sched_client::machine::systemctl(arguments).map_err(CliError::Failed)
 }
 
-/// Returns `User` of a service, which may be empty. systemd also knows the drop-ins of generators and of `systemctl set-property`.
+/// Asks systemd for the `User` of a service, which may be empty. Unit files alone would miss drop-ins from generators and from `systemctl
+/// set-property`.
 pub(crate) fn user_of_service(service: &str) -> Result<Option<String>, CliError> {
     let shown = systemctl(&["show", "--property=User", "--", service])?;
     Ok(shown.lines().find_map(|line| line.strip_prefix("User=")).map(str::to_owned))
@@ -141,7 +144,8 @@ pub(crate) struct TimerState {
     is_loaded: bool,
     is_persistent: bool,
     pub(crate) is_active: bool,
-    /// The time of its last start, or else of its activation. Later occurrences have not started: they may wait for a random delay.
+    /// When the timer last fired, or else when it was activated. Later occurrences have not started: they may be waiting for a random
+    /// delay.
     pub(crate) handled_until: Option<Timestamp>,
 }
 
@@ -166,7 +170,7 @@ impl TimerState {
     }
 }
 
-/// Checks that this user can switch an original off and on.
+/// Checks that this user may change the crontab or timer that a job comes from.
 pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
     let path = match origin {
         Origin::CronLine { path, .. } => read_crontab(path).map(|_| PathBuf::from(path))?,
@@ -181,16 +185,16 @@ pub(crate) fn check_rights(origin: &Origin) -> Result<(), CliError> {
     check().map_err(|error| CliError::Failed(format!("{}: {error}; run this as root", path.display())))
 }
 
-/// Waits until cron is between two minutes. Timers can be switched at any time.
+/// Waits for the part of the minute in which a crontab can be changed safely. Timers need no wait.
 pub(crate) async fn wait_for_quiet_time(origin: &Origin) {
     while matches!(origin, Origin::CronLine { .. }) && !QUIET_MS.contains(&now().as_millis().rem_euclid(60_000)) {
         let left_ms = (QUIET_MS.start - now().as_millis()).rem_euclid(60_000);
-        // In steps, because the clock may be set meanwhile.
+        // Sleep at most a second at a time, because the clock may be set meanwhile.
         tokio::time::sleep(Duration::from_millis(left_ms.unsigned_abs().min(1000))).await;
     }
 }
 
-/// Whether the original of a task still exists, switched off or not.
+/// Whether the crontab line or timer that a task came from still exists, switched off or not.
 pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
         Origin::CronLine { path, command, .. } => {
@@ -200,7 +204,7 @@ pub(crate) fn exists(origin: &Origin, task: &str) -> Result<bool, CliError> {
     })
 }
 
-/// Whether the original of a task has its marker or its drop-in.
+/// Whether the crontab line or timer that a task came from is switched off by a take-over.
 pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliError> {
     Ok(match origin {
         Origin::CronLine { path, .. } => has_marked_line(&read_crontab(path)?, &take_over_marker(task)),
@@ -208,7 +212,7 @@ pub(crate) fn is_switched_off(origin: &Origin, task: &str) -> Result<bool, CliEr
     })
 }
 
-/// Switches the original of a task off. A job that runs continues.
+/// Switches off the crontab line or timer that a task came from. A job that is running continues.
 pub(crate) fn switch_off(origin: &Origin, task: &str) -> Result<(), CliError> {
     match origin {
         Origin::CronLine { .. } if is_switched_off(origin, task)? => Ok(()),
@@ -240,8 +244,8 @@ pub(crate) fn switch_on(origin: &Origin, task: &str, handled_until: Timestamp) -
     }
 }
 
-/// Starts a timer as a persistent one, whose stamp says where it continues. Left to itself, systemd 252 counts from before the take-over,
-/// also without `Persistent`, and starts the service at once.
+/// Starts a timer so that it continues after `handled_until`, by writing its stamp file and making it persistent for the start. Otherwise
+/// systemd 252 counts from before the take-over, even without `Persistent`, and starts the service at once.
 fn resume_timer(unit: &str, handled_until: Timestamp) -> Result<(), CliError> {
     let stamp = resolve(&format!("var/lib/systemd/timers/stamp-{unit}"));
     if !TimerState::read(unit)?.is_active {

@@ -1,7 +1,10 @@
 //! `schedcli`: the command line of the scheduler.
 //!
-//! Data goes to standard output, messages to standard error. Exit codes: 0 done, 1 refused, 2 wrong usage, 3 no node answered, 4 no such
+//! Data goes to standard output, messages to standard error. Exit codes: 0 done, 1 rejected, 2 wrong usage, 3 no node replied, 4 no such
 //! task or run.
+//!
+//! It reads input, makes a call and shows the reply. The rules live in the node, so that the HTTP API and the dashboard behave the same.
+//! `args` declares the verbs, `verbs` executes them, and `view` formats their tables.
 #![forbid(unsafe_code)]
 
 mod args;
@@ -38,7 +41,7 @@ fn main() -> ExitCode {
             };
             let hint = hints::usage_hint(&words, unexpected);
             if hint.is_some() {
-                // Words that look alike: `shutdown` for `stop`.
+                // Drop clap's own suggestion, which goes by spelling: it would offer `shutdown` for `stop`.
                 error.remove(ContextKind::SuggestedSubcommand);
             }
             let _ = error.print();

@@ -1,4 +1,7 @@
 //! Writes data to standard output, and messages to standard error.
+//!
+//! The split keeps pipes free of anything but data. Tables and messages can contain text from other users, so their control characters are
+//! escaped here, and callers need not do it.
 
 use crate::args::Format;
 use crate::error::CliError;
@@ -31,12 +34,12 @@ pub(crate) fn write(bytes: &[u8]) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Whether a person reads the data as it comes.
+/// Whether standard output is a terminal.
 pub(crate) fn is_terminal() -> bool {
     std::io::stdout().is_terminal()
 }
 
-/// Writes a message to standard error. A closed one is ignored.
+/// Writes a message to standard error, with control characters escaped. A failure to write is ignored.
 pub(crate) fn print_message(text: &str) {
     let _ = writeln!(std::io::stderr(), "{}", escape_controls(text));
 }
@@ -55,14 +58,14 @@ pub(crate) fn print_hint(text: &str) {
 
 /// Makes the output of a task safe for a terminal: colours and all other control sequences become visible text, lines stay lines.
 ///
-/// Bytes come in pieces; an incomplete character at the end of one is kept for the next.
+/// Bytes come in chunks; an incomplete character at the end of one is kept for the next.
 #[derive(Debug, Default)]
 pub(crate) struct TerminalFilter {
     rest: Vec<u8>,
 }
 
 impl TerminalFilter {
-    /// Returns the text that can be shown after this piece.
+    /// Returns the text that can be shown after this chunk.
     pub(crate) fn filter_chunk(&mut self, bytes: &[u8]) -> String {
         self.rest.extend_from_slice(bytes);
         let mut shown = String::with_capacity(self.rest.len());
@@ -80,7 +83,7 @@ impl TerminalFilter {
         shown
     }
 
-    /// Returns the rest at the end of the input.
+    /// Returns a replacement character if the input has ended in the middle of a character.
     pub(crate) fn finish(&mut self) -> &'static str {
         if std::mem::take(&mut self.rest).is_empty() { "" } else { "\u{fffd}" }
     }

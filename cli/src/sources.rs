@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 const TOTAL_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
 /// Largest size of the files of one user, and of a crontab of this machine, in bytes.
 const USER_FILE_BYTES_MAX: u64 = 1024 * 1024;
-/// Size that a file of a user counts as at least. It limits their number.
+/// Each file of a user counts as at least this many bytes, which limits the number of files.
 const USER_FILE_BYTES_MIN: u64 = 4096;
 /// Maximum number of entries below one given folder.
 const ENTRIES_MAX: usize = 10_000;
@@ -27,7 +27,7 @@ const ENTRIES_MAX: usize = 10_000;
 const DEPTH_MAX: usize = 8;
 /// Maximum number of links that lead to each other.
 const LINKS_MAX: usize = 4;
-/// The owner of a folder that cannot be found, because its real owner may have moved it away for a moment. No account has this id.
+/// Stands for the owner of a folder that has vanished: a user may have moved it away to evade the check. No account has this id.
 const UNKNOWN_AUTHOR: u32 = u32::MAX;
 
 /// Reads the files of an import. `dialect` is the cron of this machine.
@@ -47,16 +47,16 @@ pub(crate) fn read(args: &Import, dialect: Dialect) -> Result<Vec<File>, CliErro
 struct Reader<'a> {
     args: &'a Import,
     dialect: Dialect,
-    /// Bytes that the files of the system may still have.
+    /// Remaining budget for system files, in bytes.
     left: u64,
-    /// The same for each user.
+    /// Remaining budget for the files of each user, in bytes.
     shares: BTreeMap<String, u64>,
 }
 
 /// The user that has written a file.
 struct Owner {
     name: String,
-    /// The user's id, if the file is below a folder that it owns on this machine. Otherwise the file is a copy.
+    /// The user's id, if the file lies in a folder that the user owns on this machine. `None` means that the file is a copy.
     author: Option<u32>,
 }
 
@@ -88,7 +88,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Returns the absolute path of a file if only that says whose it is, as within `/etc/cron.d`.
+    /// Makes a path absolute if only its absolute form shows whose file it is, as for a relative path inside `/etc/cron.d`.
     fn with_place(&self, path: &Path) -> PathBuf {
         let has_place = |path: &Path| match self.args.system {
             SourceSystem::Crontab => CrontabPlace::of(&path.to_string_lossy()) != CrontabPlace::Unknown,
@@ -122,7 +122,7 @@ impl Reader<'_> {
         Ok(File { owner: Some(name), ..self.decode_or_refuse(path, bytes) })
     }
 
-    /// Returns the user whose file a path is, or `None` for a file of the system.
+    /// Returns the user to whom a file belongs, or `None` for a system file.
     fn find_owner(&self, path: &Path) -> Result<Option<Owner>, CliError> {
         let (text, author) = (path.to_string_lossy(), find_author(path).filter(|_| self.has_users()));
         let name = match (&self.args.user, author) {
@@ -151,7 +151,7 @@ impl Reader<'_> {
     }
 
     fn read_crontab_of_machine(&self, path: &Path) -> io::Result<File> {
-        // A take-over and an undo rewrite the file by its path.
+        // A take-over or undo later writes to this path, so no other user may be able to redirect the link.
         if path.is_symlink() && !is_fixed(path, LINKS_MAX) {
             let why = io::Error::other("is a link that leads through a folder or file which another user can change");
             return Ok(self.decode_or_refuse(path, Err(why)));
@@ -190,7 +190,7 @@ impl Reader<'_> {
     fn decode(&self, path: &Path, bytes: &[u8]) -> File {
         File {
             path: path.display().to_string(),
-            // A comment may have any encoding. The importers refuse jobs that would run with replaced bytes.
+            // A comment may have any encoding. The importers reject jobs that would run with replaced bytes.
             text: String::from_utf8_lossy(&decode_text_with_bom(bytes)).into_owned(),
             owner: self.args.user.clone(),
             is_of_system: self.args.is_of_system,
@@ -212,8 +212,9 @@ fn read_share(source: impl Read, share: &mut u64) -> io::Result<Vec<u8>> {
     }
 }
 
-/// Returns the user who decides what a path leads to, unless that is root or the operator: the owner of the outermost folder on the way, or
-/// of an entry in a folder that others may write. Spool folders are sticky, and only `crontab` writes them for their group.
+/// Returns the user, other than root or the operator, who controls what a path leads to. That is the owner of the outermost folder on the
+/// path that such a user owns, or else the owner of the file, if others may write to its folder. Cron's spool folders do not count as
+/// writable: they are sticky, and only `crontab` has their group.
 fn find_author(path: &Path) -> Option<u32> {
     let operator = std::env::var("SUDO_UID").ok().and_then(|uid| uid.parse().ok());
     let trusted = [Some(0), Some(Uid::effective().as_raw()), operator];
@@ -250,7 +251,7 @@ fn find_user_at_home(path: &Path, uid: u32) -> Option<String> {
     is_at_home.then_some(user.name)
 }
 
-/// Opens a file whose content becomes a task of a user, who can then read it. So no link may lead to the private file of another.
+/// Opens a file of a user, unless it links to another user's private file. The content becomes a task, which the user can read.
 fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::File> {
     let file = open_regular(path)?;
     let is_other_home = |step: &Path| step.symlink_metadata().is_ok_and(|of| of.uid() != 0 && Some(of.uid()) != author);
@@ -261,13 +262,13 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
     }
     let is_own = match author {
         Some(author) => file.metadata()?.uid() == author,
-        // The files of a copy all have one owner.
+        // In a copied tree, ownership proves nothing, so only a path without links is trusted.
         None => !path.ancestors().any(Path::is_symlink),
     };
     let is_public = || -> io::Result<bool> {
         let target = std::fs::read_link(format!("/proc/self/fd/{}", file.as_raw_fd()))?;
         let is_open = |folder: &Path| folder.symlink_metadata().is_ok_and(|of| of.is_dir() && of.mode() & 0o001 != 0);
-        // A file of another mount namespace has a path that means another file here.
+        // Compare inodes: the path of a file in another mount namespace can name a different file here.
         let (of, here) = (file.metadata()?, target.metadata()?);
         let is_same = (of.dev(), of.ino()) == (here.dev(), here.ino());
         Ok(is_same && of.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
@@ -278,7 +279,8 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
     }
 }
 
-/// Adds the files of a folder, in the order of their names. Links to folders are followed only where systemd does, so that there are no cycles.
+/// Adds the files of a folder, in the order of their names. Links to folders are followed only where systemd does, so that there are no
+/// cycles.
 fn walk(
     system: SourceSystem,
     folder: &Path,
@@ -309,7 +311,7 @@ fn walk(
     Ok(())
 }
 
-/// Whether a file of a folder belongs to a system. Files that are named are read in any case.
+/// Whether a file that was found in a folder belongs to the source system. Files on the command line skip this check.
 fn matches_source_system(system: SourceSystem, path: &Path) -> bool {
     let ending = path.extension().and_then(|ending| ending.to_str()).unwrap_or_default();
     let has_ending = match system {
@@ -330,7 +332,8 @@ fn is_empty_unit(path: &Path) -> bool {
     path.is_symlink() && path.canonicalize().ok().is_none_or(is_null)
 }
 
-/// Opens a file, but no pipe or device, which may never end. Its owner can replace it between the two checks.
+/// Opens a regular file; a pipe or device could block forever. The type is checked again after opening, because the owner can replace the
+/// file in between.
 fn open_regular(path: &Path) -> io::Result<std::fs::File> {
     let check = |of: std::fs::Metadata| match of.is_file() {
         true => Ok(()),
@@ -342,7 +345,7 @@ fn open_regular(path: &Path) -> io::Result<std::fs::File> {
     check(file.metadata()?).map(|()| file)
 }
 
-/// Resolves the folder of a file. The file keeps its name, also if it is a link.
+/// Resolves the links in the folder part of a path. The file itself is not resolved, even if it is a link.
 fn real_path(path: &Path) -> Option<PathBuf> {
     let folder = std::path::absolute(path).ok()?.parent()?.canonicalize().ok()?;
     Some(folder.join(path.file_name()?))

@@ -1,10 +1,13 @@
 //! Tables for people: columns as wide as their content, control characters made visible.
+//!
+//! Widths are measured in terminal columns, so that wide characters line up. Long cells are cut instead of wrapped; JSON and YAML have the
+//! full values.
 
 use crate::output::escape_controls;
 use sched_core::text::shortened_to;
 use unicode_width::UnicodeWidthStr as _;
 
-/// Widest cell of a column that is not the last, in characters; longer ones are cut.
+/// Maximum width of a cell, in characters; longer cells are cut.
 const CELL_CHARS_MAX: usize = 60;
 
 /// A table under construction.

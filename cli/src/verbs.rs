@@ -1,4 +1,7 @@
 //! Implementation of the verbs.
+//!
+//! This module finds the credentials, builds the client and calls the function of the verb. It also holds what verbs share: reading task
+//! and run arguments, paging, confirmations, and hints for unknown names. Retries and finding the leader are left to the client.
 
 mod access;
 mod alerts;
@@ -56,10 +59,10 @@ const PAGE_ITEMS: u32 = sched_proto::limits::PAGE_ITEMS_MAX;
 
 /// Default of `--deadline`: enough for an election.
 const DEADLINE_DEFAULT: &str = "5s";
-/// The same for a change of members, which can wait for a new node to start and to copy the state.
+/// Default of `--deadline` for a change of members, which can wait for a new node to start and to copy the state.
 const MEMBERS_DEADLINE_DEFAULT: &str = "60s";
 
-/// Namespaces in the hint for an unknown name. With one namespace per machine, hundreds can have the name.
+/// Maximum number of namespaces that the hint for an unknown task lists. With one namespace per machine, hundreds can have that task.
 const SUGGESTED_NAMESPACES_MAX: usize = 3;
 
 /// The variable with the trace of the process that has started this one, as in W3C's Trace Context.
@@ -137,7 +140,7 @@ fn endpoints(global: &GlobalOptions, credentials: &Credentials) -> Option<Vec<St
     let given = global.endpoint.iter().map(|endpoint| endpoint.trim().to_owned());
     let given: Vec<String> = given.filter(|endpoint| !endpoint.is_empty()).collect();
     match &global.context {
-        // A context that is named has its own addresses. Only a flag counts more.
+        // The addresses of an explicit `--context` override the environment variable, but not `--endpoint`.
         Some(_) if is_from_variable => Some(credentials.endpoints().to_vec()),
         // An empty variable counts as not set, as everywhere. An empty flag is a mistake.
         _ if given.is_empty() && (is_from_variable || global.endpoint.is_empty()) => None,
@@ -167,7 +170,7 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
             Err(suggest_task(&cluster, *error).await.into())
         }
         Err(CliError::About(word, error)) => Err(CliError::About(word, Box::new(suggest_task(&cluster, *error).await))),
-        // Only a context has addresses. It takes precedence over the cluster key of this user or of a data folder.
+        // Credentials with addresses come from a saved login, which takes precedence over any cluster key on this machine.
         Err(CliError::Client(error)) if is_other_cluster(&error) && !cluster.credentials.endpoints().is_empty() => {
             Err(CliError::Advised(error, OTHER_CLUSTER_ADVICE))
         }
@@ -178,7 +181,7 @@ async fn connect_and_execute(mut global: GlobalOptions, verb: Verb) -> Result<()
     }
 }
 
-/// Adds the task that was probably meant to the refusal of an unknown name.
+/// Adds the task that was probably meant to the rejection of an unknown name.
 async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientError {
     let ClientError::Refused(mut failure) = error else {
         return error;
@@ -186,7 +189,7 @@ async fn suggest_task(cluster: &CommandContext, error: ClientError) -> ClientErr
     let name = &failure.unknown_task;
     if !name.is_empty() && name.parse::<u64>().is_err() {
         let mut hint = None;
-        // The other refusal with a name is about `--after`, which accepts no task of another namespace.
+        // An unknown name in `--after` has another kind of failure. It gets no such hint, because `--after` cannot cross namespaces.
         if failure.kind() == v1::FailureKind::NotFound {
             hint = suggest_namespace(cluster, name).await;
         }
@@ -299,7 +302,7 @@ async fn execute_on_cluster(cluster: &CommandContext, verb: Verb, deadline: Dura
         Verb::Secret(verb) => secrets::run_secret_command(cluster, &verb).await,
         Verb::Audit(args) => audit::audit(cluster, &args).await,
         Verb::Ui(args) => ui::run_ui_command(cluster, &args).await,
-        // They need no cluster, or another one.
+        // `execute` has handled these verbs, because they do not use the current cluster.
         Verb::Completions { .. } | Verb::Context(_) | Verb::Login(_) => Ok(()),
     }
 }
@@ -353,7 +356,7 @@ impl CommandContext {
         TaskRef::parse(word, self.global.namespace())
     }
 
-    /// Returns what the names and times of a request refer to.
+    /// Returns the namespace, current time and time zone in which the flags of a request are read.
     fn request_scope(&self, tz: Option<&str>) -> Result<RequestScope<'_>, CliError> {
         Ok(RequestScope {
             namespace: self.global.namespace.as_deref(),

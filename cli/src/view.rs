@@ -1,4 +1,6 @@
 //! Tables for people. Their data comes from replies, which are also written as JSON and YAML.
+//!
+//! The functions here return strings and make no calls. The verb passes one to `output`, which uses it only if the user wants a table.
 
 use crate::table::{Table, escape_line};
 use sched_core::task::{POLICIES, TaskSpec};
@@ -38,7 +40,7 @@ pub(crate) fn format_apply_results(list: &[AppliedTaskView]) -> String {
     })
 }
 
-/// A task that a dry run would create has no state.
+/// Formats the state of a task, or a dash for a task that a dry run would create.
 fn format_handle_state(task: &v1::TaskReply) -> String {
     format_state(or_dash((task.state() != v1::TaskState::Unspecified).then(|| State(task.state()))), task.paused)
 }
@@ -172,7 +174,7 @@ pub(crate) fn task_details(details: &TaskDetails) -> String {
     text
 }
 
-/// Fields of a document that its task's schedule and action, each in one line, do not show.
+/// Fields that the one-line summaries of schedule and action leave out.
 const EXTRA_FIELDS: [(&str, &[&str]); 2] = [
     ("schedule", &["not_before", "until", "expires", "count", "jitter", "calendars", "on_closed"]),
     ("action", &["payload", "dir", "env", "secret_env", "user", "header", "secret_header", "secret_input"]),
@@ -211,7 +213,7 @@ fn format_extra_fields(details: &TaskDetails, zone: &str) -> String {
     text
 }
 
-/// Returns the names and values of the fields that pass and that a document has.
+/// Returns the names and values of the document's fields that `is_wanted` selects.
 fn present_fields(document: &Document, is_wanted: impl Fn(&str) -> bool) -> Vec<(String, String)> {
     let wanted = fields().iter().filter(|field| is_wanted(&field.name) && document.has(&field.name));
     let pair = |name: &str| {

@@ -1,4 +1,5 @@
-//! A task with some fields changed, and all else as it was.
+//! Changes some fields of a stored task, for `schedcli update` and for merge patches. The task is written as a document, changed and read
+//! again, so a change passes the same checks as a new task.
 
 use crate::document::{self, Document};
 use crate::field::{ACTION_FIELDS, Field, SCHEDULE_FIELDS, ValueKind, field, fields, is_within, name};
@@ -8,7 +9,7 @@ use sched_core::task::TaskSpec;
 use serde_json::{Map, Value};
 
 impl Document {
-    /// Whether it has a field of a definition, beside those that concern only the request.
+    /// Whether the document sets any field of the task itself. `late_ok` and `request_id` concern only the request.
     pub fn has_definition_fields(&self) -> bool {
         let mut names = fields().iter().map(|field| field.name.as_str());
         names.any(|given| self.has(given) && ![name::LATE_OK, name::REQUEST_ID].contains(&given))
@@ -69,7 +70,7 @@ fn document_from_json(json: &Value) -> Result<Document, Rejection> {
     })
 }
 
-/// Returns a patch without its removals, which must name places that a document can have.
+/// Returns a patch without its `null` entries, after checking that each of them names a known field.
 fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
     let Value::Object(entries) = patch else {
         return Ok(patch.clone());
@@ -80,7 +81,7 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
         if value.is_null() {
             check_field_path(&place)?;
         } else if field(&place).is_some_and(|field| field.form == ValueKind::Json) {
-            // Within it, nothing is a field.
+            // The keys inside a JSON value are not fields, so they are not checked.
             given.insert(key.clone(), value.clone());
         } else {
             given.insert(key.clone(), strip_removals(value, &place)?);
@@ -91,7 +92,7 @@ fn strip_removals(patch: &Value, place: &str) -> Result<Value, Rejection> {
 
 /// Refuses to remove a field that no document has: it is a typing error.
 fn check_field_path(place: &str) -> Result<(), Rejection> {
-    // Mappings whose values can be secrets, and another name for a list.
+    // Keys that a document accepts as other names for fields.
     const ALIAS_PATHS: [&str; 3] = ["action.headers", "action.input", "schedule.calendar"];
     let is_known = |field: &Field| {
         field.name == place

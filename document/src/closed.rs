@@ -1,4 +1,6 @@
 //! Days and intervals of calendars as people write them.
+//!
+//! This module only parses them; `sched-core` decides which occurrences a calendar closes.
 
 use crate::parse_instant;
 use jiff::tz::TimeZone;
@@ -48,7 +50,7 @@ pub fn parse_interval(text: &str, zone: &TimeZone) -> Result<Interval, String> {
 /// Reads times that stay open, whatever a calendar's file says: days, and intervals.
 ///
 /// # Errors
-/// When a text is neither, or the zone is unknown.
+/// When a string is neither, or the zone is unknown.
 pub fn parse_open_times(texts: &[String], zone: &str, zones: &dyn Zones) -> Result<Vec<Interval>, String> {
     let local = zones.zone(zone).ok_or_else(|| format!("{zone:?} is not a known time zone"))?;
     let mut open = Vec::new();

@@ -31,7 +31,7 @@ pub fn differences(
     parts.iter().filter(|(_, is_same)| !is_same).map(|(part, _)| *part).collect()
 }
 
-/// Whether both bound occurrences alike; the seed of the jitter is the cluster's own.
+/// Whether the bounds are equal, ignoring the seed of the jitter, which the cluster chooses.
 fn is_same_bounds(wanted: &Bounds, stored: &Bounds) -> bool {
     let plain = |bounds: &Bounds| {
         let mut bounds = bounds.clone();

@@ -1,4 +1,7 @@
 //! A task document in memory, and its place in JSON and YAML.
+//!
+//! Values stay strings here, keyed by field name, so that flags and files fill the same structure and can be merged. The serde code is
+//! written by hand, because it follows the table of fields and suggests corrections. Values are interpreted later, in `task`.
 
 use crate::field::{Field, ValueKind, field, fields, is_within, name};
 use crate::secret::{self, SecretOrText};
@@ -11,11 +14,11 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::marker::PhantomData;
 
-/// A task as it was written: a text for each item of each field. Absent fields have their defaults.
+/// A task as it was written: a string for each item of each field. Absent fields have their defaults.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Document {
     texts: BTreeMap<&'static str, Vec<String>>,
-    /// Contents that are not text, of fields that can have them.
+    /// Values that were given as raw bytes, such as the content of a binary file.
     bytes: BTreeMap<&'static str, Vec<u8>>,
 }
 
@@ -48,7 +51,7 @@ impl Document {
         self.texts.get(name).map_or(&[], Vec::as_slice)
     }
 
-    /// Returns the size of all its texts, with a separator for each.
+    /// Returns the size of all its strings, with a separator for each.
     pub(crate) fn text_bytes(&self) -> usize {
         self.texts.values().flatten().map(|text| 1 + text.len()).sum()
     }
@@ -85,7 +88,7 @@ impl Document {
         }
     }
 
-    /// Writes a field whose content may be no text.
+    /// Sets a field from bytes, which need not be UTF-8.
     pub fn set_bytes(&mut self, field: &'static Field, bytes: Vec<u8>) {
         self.texts.remove(field.name.as_str());
         match String::from_utf8(bytes) {
@@ -114,7 +117,7 @@ impl Document {
         }
     }
 
-    /// Removes the values that another document gives in another way: as a secret instead of a text, or the other way round.
+    /// Removes the values that another document gives in another way: as a secret instead of a string, or the other way round.
     pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
         let key = |name: &str, item: &String| match name.ends_with("env") {
             true => item.split('=').next().unwrap_or_default().to_owned(),
@@ -144,7 +147,7 @@ impl Document {
         }
     }
 
-    /// Takes the contents that are not text from the document of which this one is the JSON form, where they are the same.
+    /// Restores the binary fields of `original` that a round trip through JSON has turned into strings, unless they were changed.
     pub(crate) fn restore_binary_fields(&mut self, original: &Document) {
         for (name, bytes) in &original.bytes {
             let Some(field) = field(name) else { continue };
@@ -160,7 +163,7 @@ impl Document {
         }
     }
 
-    /// Leaves out all fields that do not pass.
+    /// Removes the fields for which `keep` returns false.
     pub(crate) fn retain(&mut self, keep: impl Fn(&Field) -> bool) {
         let is_kept = |name: &str| field(name).is_some_and(&keep);
         self.texts.retain(|name, _| is_kept(name));
@@ -212,7 +215,7 @@ impl Serialize for Section<'_> {
                 continue;
             };
             match rest.split_once('.') {
-                // Written together with the secrets.
+                // Plain variables are written later, in one mapping with the secret variables.
                 None if field.name == name::ACTION_ENV && document.has(name::ACTION_SECRET_ENV) => {}
                 None if document.has(&field.name) => {
                     let key = match rest {
@@ -226,7 +229,7 @@ impl Serialize for Section<'_> {
                 Some((part, _)) if part != last => {
                     last = part;
                     let prefix = format!("{}{part}", self.prefix);
-                    // The main parts are always there.
+                    // Top-level sections are written even if they are empty.
                     if self.prefix.is_empty() || document.has_section(&prefix) {
                         let prefix = &format!("{prefix}.");
                         map.serialize_entry(part, &Section { document, prefix })?;
@@ -337,7 +340,7 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
         })
     }
 
-    /// A part without fields: `policy:`.
+    /// Accepts an empty section, such as `policy:`.
     fn visit_unit<E: de::Error>(self) -> Result<(), E> {
         match self.prefix {
             "" => Err(E::invalid_type(de::Unexpected::Other("nothing"), &self)),
@@ -355,7 +358,7 @@ impl<'de> Visitor<'de> for SectionVisitor<'_> {
             let name = format!("{}{key_name}", self.prefix);
             let prefix = format!("{name}.");
             if self.visit_secrets(&name, &mut map)? {
-                // It can be both, a field and the place for its secrets.
+                // `visit_secrets` has read the value. It goes first, because `env` is also an ordinary field.
             } else if let Some(field) = field(&name) {
                 if self.document.has(&name) && !field.form.is_list() {
                     return Err(de::Error::custom(format!("`{key}` is given twice, in two ways")));
@@ -442,7 +445,7 @@ impl<'de> Visitor<'de> for SecretMapVisitor {
     }
 }
 
-/// Whether the field before was an expression, which in `{cron: 0 3 * * 1,2}` ends at the comma.
+/// Whether the previous key was `cron`. YAML ends an unquoted value at a comma, as in `{cron: 0 3 * * 1,2}`.
 fn is_previous_field_cron(seen: &[String]) -> bool {
     seen.last().is_some_and(|last| last == "cron")
 }
@@ -483,7 +486,7 @@ impl<'de> DeserializeSeed<'de> for FieldValueVisitor<'_> {
 
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {
         match self.form {
-            // A text that looks like a number is still a text.
+            // A string that looks like a number is still a string.
             ValueKind::Text | ValueKind::Content | ValueKind::Word(_) => deserializer.deserialize_option(self),
             ValueKind::Json => Ok(vec![serde_json::Value::deserialize(deserializer)?.to_string()]),
             _ => deserializer.deserialize_any(self),
@@ -520,7 +523,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
 
     fn visit_u64<E: de::Error>(self, number: u64) -> Result<Vec<String>, E> {
         match self.form {
-            // In a list of texts it is the id of a task.
+            // A list of strings accepts numbers, because they can be task ids.
             ValueKind::Number | ValueKind::Numbers | ValueKind::Texts => Ok(vec![number.to_string()]),
             _ => Err(E::invalid_type(de::Unexpected::Unsigned(number), &self)),
         }
@@ -589,7 +592,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     }
 }
 
-/// Reads a text that stands in a list or a mapping.
+/// Reads a string that stands in a list or a mapping.
 #[derive(Clone, Copy)]
 struct StringVisitor;
 
@@ -605,7 +608,7 @@ impl<'de> Visitor<'de> for StringVisitor {
     type Value = String;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // YAML takes a text with a colon and a space for a mapping.
+        // YAML takes a string with a colon and a space for a mapping.
         f.write_str("a text; quote one that has a colon, for example \"Name: value\"")
     }
 

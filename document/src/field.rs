@@ -1,4 +1,7 @@
 //! The table of fields that a task document can have. Each is also a flag of `schedcli enqueue`.
+//!
+//! Parsing, flags, help texts and the JSON schema are all derived from this table, so a new field is mostly a new row. The rows of policies
+//! come from `sched-core`.
 
 use bytes::Bytes;
 use sched_core::task::{POLICIES, PolicyValueKind};
@@ -10,7 +13,7 @@ use std::sync::LazyLock;
 /// A field of a task document.
 #[derive(Debug)]
 pub struct Field {
-    /// Its place in a document, for example `schedule.cron`.
+    /// The field's path in a document, for example `schedule.cron`.
     pub name: String,
     /// Placeholder for the value in help texts.
     pub value: &'static str,
@@ -20,11 +23,12 @@ pub struct Field {
     pub with: &'static [&'static str],
     /// Help text, with other fields in backticks.
     pub help: String,
-    /// Its place in an action. Other fields, and irregular ones such as `action.http`, are read and written by hand.
+    /// Returns the member of an action that this field sets. Fields without such a member, such as `action.http`, are read and written by
+    /// hand.
     pub(crate) slot: fn(&mut Action) -> Option<ActionFieldRef<'_>>,
 }
 
-/// A member of an action.
+/// A reference to a member of an action. The variant decides how its value is parsed and written.
 pub(crate) enum ActionFieldRef<'a> {
     Text(&'a mut String),
     Optional(&'a mut Option<String>),
@@ -52,9 +56,9 @@ pub(crate) enum ActionFieldRef<'a> {
 /// How the value of a field is written.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ValueKind {
-    /// A text.
+    /// A string.
     Text,
-    /// A text, or the bytes of a file.
+    /// A string, or the bytes of a file.
     Content,
     /// Any JSON value, or the bytes of a file.
     Json,
@@ -64,13 +68,13 @@ pub enum ValueKind {
     Flag,
     /// One of these words, each with its meaning.
     Word(Vec<(&'static str, &'static str)>),
-    /// A text, or a list of texts.
+    /// A string, or a list of strings.
     Texts,
     /// A number, or a list of numbers.
     Numbers,
     /// A list of words: a program and its arguments.
     Command,
-    /// A mapping of texts to texts.
+    /// A mapping of strings to strings.
     Map,
 }
 
@@ -80,7 +84,7 @@ impl ValueKind {
         matches!(self, ValueKind::Texts | ValueKind::Numbers | ValueKind::Command | ValueKind::Map)
     }
 
-    /// Refuses a word that the form does not allow.
+    /// Rejects a word that the form does not allow.
     pub(crate) fn check(&self, text: &str) -> Result<(), String> {
         match self {
             ValueKind::Word(words) if !words.iter().any(|(word, _)| *word == text) => {

@@ -1,4 +1,6 @@
 //! Instants as people write them.
+//!
+//! A local time needs an explicit zone, because the machines of user, node and worker may all have different ones.
 
 use jiff::civil::DateTime;
 use jiff::tz::TimeZone;
@@ -7,7 +9,7 @@ use sched_core::text::truncate_for_message;
 
 /// Reads RFC 3339 with an offset, or a date with or without a time in a zone.
 ///
-/// A local time in a gap moves behind it, one that occurs twice is the first: as schedules do.
+/// Clock changes are handled as in schedules: a skipped local time moves past the gap, and a repeated one means its first occurrence.
 ///
 /// # Errors
 /// Describes the problem, with an example.
@@ -33,7 +35,7 @@ fn invalid_instant_message(text: &str) -> String {
     )
 }
 
-/// A wrong guess would start the task hours off, without a message.
+/// Returns the error for a local time without a zone. Guessing the zone could silently start the task hours off.
 fn missing_zone_message(text: &str) -> String {
     let own = TimeZone::system();
     let example = own.iana_name().filter(|name| *name != "UTC" && *name != "Etc/UTC").unwrap_or("Europe/Zurich");

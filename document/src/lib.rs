@@ -1,7 +1,8 @@
 //! Tasks as people write them: from flags, YAML and JSON to a task, and back.
 //!
-//! A [`Document`] maps the names of fields ([`fields()`]) to their texts. [`Document::to_task`] reads it, and [`Document::from_spec`] writes a task.
-//! Errors name fields by their place in a document, also within their texts, there in backticks; a command line puts its flags there.
+//! A [`Document`] maps the names of fields ([`fields()`]) to their strings. [`Document::to_task`] reads it, and [`Document::from_spec`]
+//! writes a task. Errors name fields by their path, such as `schedule.cron`. Inside a message the path is in backticks, so that the
+//! command line can replace it by a flag.
 //!
 //! [`request`] has the other requests, and [`view`] the output that is more than one message. The crate prints nothing, and reads no files.
 #![forbid(unsafe_code)]

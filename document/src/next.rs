@@ -1,4 +1,6 @@
 //! When a schedule occurs, and what it means in words.
+//!
+//! This previews a schedule without creating a task. The search itself is that of `sched-core`, so the preview agrees with the scheduler.
 
 use sched_core::Timestamp;
 use sched_core::schedule::{ClockBehavior, NextOccurrence, Occurrences, Recurrence, Schedule};
@@ -70,7 +72,7 @@ impl ScheduleExplanation {
     }
 }
 
-/// Returns up to `most` occurrences after an instant, and when the search gave up, the time up to which it found no other.
+/// Returns up to `most` occurrences after an instant. If the search gave up early, also returns how far it got.
 pub fn next_occurrences(open: &Occurrences<'_>, after: Timestamp, most: u32) -> (Vec<Instant>, Option<Timestamp>) {
     let mut after = after;
     let mut times = Vec::new();

@@ -1,4 +1,6 @@
 //! Declarations of parameters as people write them.
+//!
+//! This module only converts them from and to JSON. `sched_proto::params` checks declarations and values.
 
 use crate::object::Object;
 use sched_core::Rejection;

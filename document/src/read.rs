@@ -1,7 +1,7 @@
 //! Task files: one or many tasks in YAML or JSON.
 //!
-//! A file holds a task, a list of tasks, a list under `tasks`, or several YAML documents of any of these. An error names the file, the number
-//! of the task in it, the line and the field.
+//! A file holds a task, a list of tasks, a list under `tasks`, or several YAML documents of any of these. An error names the file, the
+//! number of the task in it, the line and the field.
 //!
 //! A document that arrives over the network is JSON. Its errors name the field apart from the text.
 
@@ -16,8 +16,8 @@ use serde::de::value::MapAccessDeserializer;
 use serde::de::{self, DeserializeOwned, DeserializeSeed as _, Deserializer, MapAccess, SeqAccess, Visitor};
 use std::fmt;
 
-/// Reads every task of a text. The ending of `name` decides whether it is JSON. Without an ending, a text that begins like JSON and is JSON
-/// is taken for JSON.
+/// Reads every task of a file. The ending of `name` decides whether it is JSON. Without an ending, content that begins like JSON and is
+/// JSON is taken for JSON.
 ///
 /// # Errors
 /// Names the invalid part and its position.
@@ -25,7 +25,7 @@ pub fn read(name: &str, text: &str) -> Result<Vec<Document>, String> {
     read_with_alias_policy(name, text, AliasPolicy::Allowed)
 }
 
-/// The same for a text from the network, which must have no aliases.
+/// Like [`read`], but rejects YAML aliases, with which input from the network could expand to a huge size.
 ///
 /// # Errors
 /// Names the invalid part and its position.
@@ -77,14 +77,14 @@ pub struct ParseError {
     pub field: String,
     /// What is wrong, and what would be accepted.
     pub problem: String,
-    /// It is not JSON at all.
+    /// Whether the input is not valid JSON at all.
     pub is_malformed: bool,
 }
 
 impl ParseError {
     fn new(field: String, error: &serde_json::Error) -> Self {
         Self {
-            // The library's words for the whole text, and for a place that it does not know.
+            // `serde_path_to_error` writes "." for the root, and "?" for an unknown path.
             field: if [".", "?"].contains(&field.as_str()) { String::new() } else { field },
             problem: reword_parser_error(error),
             is_malformed: !error.is_data(),
@@ -190,7 +190,7 @@ fn format_error_with_location(name: &str, read: usize, error: &dyn fmt::Display)
     if read == 0 { format!("{name}: {error}") } else { format!("{name}, after task {read}: {error}") }
 }
 
-/// A star or an at sign that begins a value stands for something else in YAML.
+/// Returns a hint if an unquoted cron expression begins with `*` or `@`, which are special characters in YAML.
 fn cron_quoting_hint(text: &str, problem: &str) -> &'static str {
     let is_bare =
         |line: &str| line.split_once("cron:").is_some_and(|(_, value)| value.trim_start().starts_with(['*', '@']));

@@ -16,7 +16,7 @@ use sched_core::ids::TaskRef;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 
-/// What the names and times of a request refer to.
+/// The namespace, current time and time zone in which the values of a request are read.
 #[derive(Clone, Debug)]
 pub struct RequestScope<'a> {
     /// The namespace that the user has named.

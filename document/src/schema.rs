@@ -1,4 +1,7 @@
 //! The JSON schema of a task document, from the table of fields.
+//!
+//! Editors and OpenAPI use it. It describes names and types only; whether a schedule or a duration is valid is checked when the document is
+//! read.
 
 use crate::document::{Document, TASKS_KEY};
 use crate::field::{Field, ValueKind, fields, name};
@@ -22,7 +25,7 @@ impl JsonSchema for Document {
     }
 }
 
-/// Returns the JSON Schema (draft 7) of a task file, for editors. It checks names and types, but not the texts of schedules or durations.
+/// Returns the JSON Schema (draft 7) of a task file, for editors. It checks names and types, but not the syntax of schedules or durations.
 pub fn file_schema() -> Value {
     let task = json!({ "$ref": "#/definitions/task" });
     let list = json!({ "type": "array", "items": task });
@@ -99,7 +102,7 @@ fn params_schema() -> Value {
     settings.into_generator().subschema_for::<Declarations>().into()
 }
 
-/// Adds the places in which a secret can stand instead of a text.
+/// Adds the places in which a secret can stand instead of a string.
 fn add_secret_properties(properties: &mut Map<String, Value>) {
     let secret = json!({
         "type": "object",

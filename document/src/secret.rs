@@ -1,4 +1,6 @@
-//! References to secrets as people write them: `db-password`, or `Bearer {api}` with a text before the value.
+//! References to secrets as people write them: `db-password`, or `Bearer {api}` with a string before the value.
+//!
+//! A document holds only the name of a secret, so it can be exported and shared without revealing the value.
 
 use sched_core::Rejection;
 use sched_proto::action::SecretRef;
@@ -30,7 +32,7 @@ pub(crate) fn to_value(text: &str) -> serde_json::Value {
     match read("", text) {
         Ok(SecretRef { name, prefix }) if prefix.is_empty() => serde_json::json!({ "secret": name }),
         Ok(SecretRef { name, prefix }) => serde_json::json!({ "secret": name, "prefix": prefix }),
-        // As it was written, so that the mistake can be found.
+        // Keep an invalid reference as it was written, so that the user can find the mistake.
         Err(_) => serde_json::json!({ "secret": text }),
     }
 }
@@ -64,7 +66,7 @@ impl<'de> Visitor<'de> for SecretOrTextVisitor {
     type Value = SecretOrText;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Before it is known to be a text, YAML has made 1.10 to 1.1.
+        // Numbers must be quoted, because the YAML parser would already have turned 1.10 into 1.1.
         f.write_str("a text, in quotes if it looks like something else, or a secret, for example {secret: db-password}")
     }
 

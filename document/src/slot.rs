@@ -1,4 +1,7 @@
 //! The kinds of values that actions have, and how each is read from a document and written to one.
+//!
+//! A row in the table of fields points at a member of an action and names its kind. So each kind needs one parser and one writer, however
+//! many fields have it.
 
 use crate::document::Document;
 use crate::field::{ActionFieldRef, name};
@@ -9,7 +12,7 @@ use sched_core::text::truncate_for_message;
 use sched_proto::action::{Header, PullPolicy, Volume};
 
 impl ActionFieldRef<'_> {
-    /// Fills it from a field of a document.
+    /// Sets the action's member from a field of a document.
     pub(crate) fn read(self, document: &Document, name: &str) -> Result<(), Rejection> {
         let (text, items) = (document.text(name), document.list(name));
         let invalid = |problem| Rejection::invalid(name, problem);
@@ -51,7 +54,7 @@ impl ActionFieldRef<'_> {
         Ok(())
     }
 
-    /// Writes it as a field of a document.
+    /// Writes the action's member as a field of a document.
     pub(crate) fn write(self, document: &mut Document, name: &str) {
         match self {
             ActionFieldRef::Text(value) => document.write_field(name, [value]),
@@ -91,7 +94,7 @@ impl ActionFieldRef<'_> {
     }
 }
 
-/// Those that are not the default.
+/// The pull policies other than the default, with their words.
 const PULL_POLICIES: [(&str, PullPolicy); 2] = [("always", PullPolicy::Always), ("never", PullPolicy::Never)];
 
 fn parse_header(field: &str, text: &str) -> Result<Header, String> {
@@ -106,7 +109,7 @@ fn parse_header(field: &str, text: &str) -> Result<Header, String> {
     }
 }
 
-/// The system counts whole seconds.
+/// Parses a duration of whole seconds, the unit in which the kernel limits processor time.
 fn parse_whole_seconds(text: &str) -> Result<u64, String> {
     match parse_duration(text).map_err(|error| error.to_string())? {
         ms if ms > 0 && ms % 1000 == 0 => Ok(ms / 1000),

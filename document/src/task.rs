@@ -1,4 +1,5 @@
-//! From a document to a task: every field read, every contradiction named by its field.
+//! Turns a document into a task. Every value is parsed and checked here, and each error names its field. A field that would have no effect
+//! is rejected instead of ignored. Checks that need the cluster's state are left to the node.
 
 use crate::document::Document;
 use crate::field::{ACTION_FIELDS, Field, NO_SCHEDULE, SCHEDULE_FIELDS, fields, name};
@@ -19,14 +20,14 @@ use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 use std::str::FromStr;
 
-/// Texts of a document that is read in microseconds.
+/// Maximum size of a document that counts as quick to read, which means microseconds.
 const QUICK_BYTES_MAX: usize = 4096;
 
 /// Context for reading documents.
 pub struct Context<'a> {
     /// Time zone data.
     pub zones: &'a dyn Zones,
-    /// Stands for the beginning of rules that have none.
+    /// The start of recurrence rules that have no `dtstart`.
     pub now: Timestamp,
     /// Namespace of tasks that name none.
     pub namespace: &'a str,
@@ -111,13 +112,13 @@ impl Document {
         })
     }
 
-    /// Whether it is a small job of a queue, for which [`to_task`](Self::to_task) takes less time than to wake another thread.
+    /// Whether the document is a small job for a queue. [`to_task`](Self::to_task) then takes less time than handing it to another thread.
     pub fn is_quick_to_read(&self) -> bool {
         let slow = [name::SCHEDULE_CRON, name::SCHEDULE_RRULE, name::SCHEDULE_TZ, name::PARAMS];
         self.has(name::ACTION_QUEUE) && !slow.iter().any(|name| self.has(name)) && self.text_bytes() <= QUICK_BYTES_MAX
     }
 
-    /// Returns the policies that it asks for.
+    /// Returns the policies that the document sets.
     pub(crate) fn policy(&self) -> Result<PolicySpec, Rejection> {
         let policies = fields().iter().filter_map(|field| Some((field, field.name.strip_prefix("policy.")?)));
         PolicySpec::parse(
@@ -125,7 +126,7 @@ impl Document {
         )
     }
 
-    /// Refuses input that would be silently ignored: unknown words, a second schedule or action, and fields that have no meaning beside the
+    /// Rejects input that would be silently ignored: unknown words, a second schedule or action, and fields that have no meaning beside the
     /// others.
     fn check(&self) -> Result<(), Rejection> {
         for field in fields() {
@@ -143,7 +144,7 @@ impl Document {
         }
         let has = |name: &&&str| match **name {
             NO_SCHEDULE => !SCHEDULE_FIELDS.iter().any(|form| self.has(form)),
-            // It belongs to the container.
+            // Together with an image, the command belongs to the container, and is not a command action.
             name::ACTION_COMMAND => self.has(name::ACTION_COMMAND) && !self.has(name::ACTION_IMAGE),
             name => self.has(name),
         };
@@ -342,7 +343,7 @@ impl Document {
         Ok(action)
     }
 
-    /// Reads the template of a Job. A manifest, which can be YAML, also says that it is one.
+    /// Reads the template of a Kubernetes Job from YAML or JSON. A full manifest is accepted if its `kind` is `Job`.
     fn job_template(&self) -> Result<Vec<u8>, Rejection> {
         let name = name::ACTION_KUBERNETES;
         let text = String::from_utf8(self.field_bytes(name)).map_err(|_| Rejection::invalid(name, "is not UTF-8"))?;
@@ -372,7 +373,7 @@ impl Document {
         self.bytes(name).unwrap_or_else(text).to_vec()
     }
 
-    /// JSON is kept in one form, however it was written: the same payload is the same task.
+    /// Returns the payload. JSON is normalized, so that its formatting does not make two tasks differ.
     fn payload(&self) -> Result<Vec<u8>, Rejection> {
         let json = self.read(name::ACTION_PAYLOAD, |text| {
             let value = serde_json::from_str::<serde_json::Value>(text);
@@ -388,10 +389,10 @@ impl Document {
     }
 }
 
-/// Returns a folder as the worker needs it. A relative one is the caller's: it has a meaning only where the worker sees the same files, so it is
-/// used only when it is asked for (`--dir .`).
+/// Resolves a relative `dir` against the caller's folder. The result is useful only if the worker sees the same files, so the caller's
+/// folder is never the default.
 fn to_absolute_dir(folder: &Path, dir: &str) -> Result<String, String> {
-    // Not resolved further: `..` behind a symbolic link is the worker's to follow.
+    // Keep `..`: after a symbolic link, only the worker can resolve it.
     let parts = folder.join(dir);
     let path: PathBuf = parts.components().filter(|part| *part != Component::CurDir).collect();
     path.into_os_string().into_string().map_err(|_| "is not UTF-8".to_owned())

@@ -1,4 +1,6 @@
 //! Writes a task as a document, which gives the same task when it is read again.
+//!
+//! Exports and updates rely on that round trip. Most values that equal their default are left out, to keep documents short.
 
 use crate::document::Document;
 use crate::field::{ValueKind, field, fields, name};
@@ -56,12 +58,12 @@ impl Document {
         self.write_field(name, ms.map(format_duration));
     }
 
-    /// Writes content, which may be no text.
+    /// Writes a field from bytes, which need not be UTF-8.
     pub(crate) fn write_content(&mut self, name: &str, bytes: &[u8]) {
         if let Some(field) = field(name).filter(|_| !bytes.is_empty()) {
             let json = serde_json::from_slice::<serde_json::Value>(bytes).map(|value| value.to_string());
             match json {
-                // JSON in its one form is written as JSON.
+                // Only normalized JSON is written as JSON, because reading it back must give the same bytes.
                 Ok(text) if field.form == ValueKind::Json && text.as_bytes() == bytes => self.set(field, vec![text]),
                 _ => self.set_bytes(field, bytes.to_vec()),
             }

@@ -1,4 +1,5 @@
-//! Reads YAML 1.2, and writes YAML in which every text is quoted: run `1:2` would be the number 62 to a reader of YAML 1.1, and `NO` would be false.
+//! Reads YAML 1.2, and writes YAML. The writer is our own, because it must quote every string value: a reader of YAML 1.1 would take the
+//! run `1:2` for the number 62, and `NO` for false.
 
 use indexmap::IndexMap;
 use sched_core::text::is_safe_to_display;
@@ -9,24 +10,24 @@ use serde_saphyr::{DuplicateKeyPolicy, Error, Options, UserMessageFormatter};
 use std::cell::Cell;
 use std::fmt::Write as _;
 
-/// Whether a text may repeat parts of itself with `&NAME` and `*NAME`.
+/// Whether YAML input may repeat parts of itself with `&NAME` and `*NAME`.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum AliasPolicy {
     /// For the user's own files.
     Allowed,
-    /// For texts from the network, which must not unfold into much larger ones.
+    /// For input from the network, which must not expand to a much larger size.
     Refused,
 }
 
-/// Reads the documents of a text, without empty ones. An error has the field and the line.
+/// Reads the documents of YAML input, without empty ones. An error has the field and the line.
 pub(crate) fn parse_documents<T: DeserializeOwned>(text: &str, aliases: AliasPolicy) -> Vec<Result<T, String>> {
     let mut options = Options::default();
-    // YAML 1.2: `no`, `0700` and `1_000` are texts.
+    // YAML 1.2: `no`, `0700` and `1_000` are strings.
     options.strict_booleans = true;
     options.leading_zero_numbers_as_strings = true;
     options.underscored_numbers_as_strings = true;
     options.null_as_string = true;
-    // The readers of documents report them, as they do in JSON.
+    // Let duplicate keys through: our visitors report them, with the same message as for JSON.
     options.duplicate_keys = DuplicateKeyPolicy::LastWins;
     options.with_snippet = false;
     if let Some(budget) = &mut options.budget {
@@ -51,7 +52,7 @@ fn describe_error(error: Error) -> String {
         Error::Budget { breach: BudgetBreach::Aliases { .. } | BudgetBreach::Anchors { .. }, .. } => {
             return "repeats parts of itself with &NAME and *NAME; write them out".to_owned();
         }
-        // The parser does not ask the reader what it expects. YAML takes a text with a colon and a space for a mapping.
+        // The parser ignores the visitor's `expecting` here, so repeat its advice: YAML reads `a: b` without quotes as a mapping.
         Error::Unexpected { expected: "string scalar", location } => format!(
             "found a list or a mapping at line {}, expected a text; quote one that has a colon, for example \"Name: value\"",
             location.line()
@@ -94,14 +95,14 @@ enum Value {
 /// Writes a value as one YAML document.
 ///
 /// # Errors
-/// The value has keys that are no texts.
+/// The value has keys that are not strings.
 pub fn to_string<T: Serialize>(value: &T) -> Result<String, serde_json::Error> {
     let mut text = String::new();
     write_block(&mut text, &serde_json::from_str(&serde_json::to_string(value)?)?, 0);
     Ok(text)
 }
 
-/// YAML needs a `?` before a longer key.
+/// Length from which YAML needs a `?` before a key.
 const IMPLICIT_KEY_CHARS_MAX: usize = 1024;
 
 /// Writes a value that begins on a line of its own.
@@ -152,7 +153,7 @@ fn indent(text: &mut String, depth: usize) {
     }
 }
 
-/// Quotes a text so that it stays on one line, with the escapes that JSON and YAML share.
+/// Quotes a string so that it stays on one line, with the escapes that JSON and YAML share.
 fn quote_string(text: &str) -> String {
     let mut shown = String::with_capacity(text.len() + 2);
     shown.push('"');
@@ -163,7 +164,7 @@ fn quote_string(text: &str) -> String {
             '\n' => shown.push_str("\\n"),
             '\t' => shown.push_str("\\t"),
             c if is_safe_to_display(c) && !matches!(c, '\u{fffe}' | '\u{ffff}') => shown.push(c),
-            // The rest fits four digits. Writing into a String cannot fail.
+            // All remaining characters fit into four hex digits. Writing into a String cannot fail.
             c => {
                 let _ = write!(shown, "\\u{:04x}", u32::from(c));
             }

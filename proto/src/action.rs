@@ -1,4 +1,7 @@
 //! Actions of tasks: the messages of `task.proto`, their checks, and their encoded form.
+//!
+//! The state machine stores an action as opaque bytes, so it needs no change for a new field. The encoding is canonical, so that equal
+//! actions compare equal. Executing them is left to the worker.
 
 pub use crate::v1::action::Kind as Action;
 pub use crate::v1::{
@@ -89,11 +92,11 @@ impl Action {
     /// Decodes an action.
     ///
     /// # Errors
-    /// When it has a kind or a field that only a newer release knows: carried out without it, it would do something else.
+    /// When the action has a kind or a field that only a newer release knows. Ignoring that part would change what the action does.
     pub fn decode(bytes: &[u8]) -> Result<Self, Rejection> {
         let newer = || Rejection::invalid("action", "has a part that only a newer release knows");
         let message = v1::Action::decode(bytes).map_err(|_| newer())?;
-        // Unknown fields are skipped when they are read, so the rest is shorter.
+        // Decoding drops unknown fields, so a different length reveals them.
         if message.encoded_len() != bytes.len() {
             return Err(newer());
         }
@@ -295,7 +298,7 @@ fn check_expect_pattern(field: &str, text: &str) -> Result<(), Rejection> {
     compile_pattern(text).map(|_| ()).map_err(|problem| Rejection::invalid(field, problem))
 }
 
-/// Whether a text is a token as HTTP defines it.
+/// Whether a string is a token as HTTP defines it.
 fn is_header_name(name: &str) -> bool {
     let is_token = |b: u8| b.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&b);
     !name.is_empty() && name.len() <= limits::NAME_BYTES_MAX && name.bytes().all(is_token)
@@ -303,7 +306,7 @@ fn is_header_name(name: &str) -> bool {
 
 /// Returns the default delivery of a request: only a request that can be repeated without harm is tried again.
 fn default_delivery_guarantee(action: &HttpAction) -> DeliveryGuarantee {
-    // RFC 9110, 9.2.2. With a key of the caller, the other side recognises a repeat.
+    // RFC 9110, 9.2.2 lists the idempotent methods. With an `Idempotency-Key`, the server recognises a repeat of any method.
     let idempotent = !matches!(action.method.as_str(), "POST" | "PATCH");
     let is_key = |header: &Header| header.name.eq_ignore_ascii_case("idempotency-key");
     if idempotent || action.headers.iter().any(is_key) {

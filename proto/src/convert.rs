@@ -1,8 +1,8 @@
-//! Conversions between the wire and `sched-core`, and the one table from refusals to status codes.
+//! Conversions between the wire and `sched-core`, and the one table from rejections to status codes.
 //!
-//! [`to_wire`] cannot fail. [`from_wire`] refuses invalid values (an absent schedule, an unknown enumeration value, an instant outside the
-//! years 1 to 9999) with a [`Rejection`] that names the field; the caller checks sizes afterwards, with [`sched_core::validate`]. [`worker`]
-//! does the same for the stream of a worker, and [`access`] for tokens and all that belongs to them.
+//! [`to_wire`] cannot fail. [`from_wire`] rejects invalid values (an absent schedule, an unknown enumeration value, an instant outside the
+//! years 1 to 9999) with a [`Rejection`] that names the field; the caller checks sizes afterwards, with [`sched_core::validate`].
+//! [`worker`] does the same for the stream of a worker, and [`access`] for tokens and all that belongs to them.
 
 pub mod access;
 pub mod from_wire;
@@ -21,7 +21,7 @@ use sched_core::Rejection;
 use tonic::metadata::MetadataValue;
 use tonic::{Code, Status};
 
-/// Returns the codes under which a kind of refusal travels over gRPC and HTTP, and whether the same call, under the same request key, may
+/// Returns the codes under which a kind of rejection travels over gRPC and HTTP, and whether the same call, under the same request key, may
 /// succeed at another node or a little later.
 fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
     use FailureKind as Kind;
@@ -46,12 +46,12 @@ fn classify_failure(kind: FailureKind) -> (Code, StatusCode, bool) {
     }
 }
 
-/// Returns the status code under which a kind of refusal travels.
+/// Returns the status code under which a kind of rejection travels.
 pub fn grpc_code(kind: FailureKind) -> Code {
     classify_failure(kind).0
 }
 
-/// Returns the HTTP status for a kind of refusal.
+/// Returns the HTTP status for a kind of rejection.
 pub fn http_status(kind: FailureKind) -> StatusCode {
     classify_failure(kind).1
 }
@@ -75,7 +75,7 @@ pub fn not_leader(leader: Option<&str>) -> Failure {
     Failure { leader: leader.unwrap_or_default().to_owned(), ..failure(FailureKind::NotLeader, message) }
 }
 
-/// Maps each refusal to its form on the wire.
+/// Maps each rejection to its form on the wire.
 pub fn failure_from_reject(reject: &Rejection) -> Failure {
     let kind = match reject {
         Rejection::NotFound { .. } | Rejection::UnknownName { .. } => FailureKind::NotFound,
@@ -91,7 +91,7 @@ pub fn failure_from_reject(reject: &Rejection) -> Failure {
         Rejection::NotYours { .. } => FailureKind::NotYours,
         Rejection::Unauthenticated { .. } => FailureKind::Unauthenticated,
         Rejection::Denied { .. } => FailureKind::Denied,
-        // Nothing was done: the leader of the next term takes the same request.
+        // The command was not applied. This kind makes the client retry it with the leader of the next term.
         Rejection::WrongTerm { .. } => FailureKind::OutcomeUnknown,
     };
     let mut failure = failure(kind, reject.to_string());
@@ -120,7 +120,7 @@ pub fn status_from_failure(failure: &Failure) -> Status {
     status
 }
 
-/// Returns the status of a refusal.
+/// Returns the status of a rejection.
 pub fn reject_status(refusal: &Rejection) -> Status {
     status_from_failure(&failure_from_reject(refusal))
 }
@@ -132,7 +132,7 @@ pub fn failure_from_status(status: &Status) -> Option<Failure> {
     (kind != FailureKind::Unspecified && grpc_code(kind) == status.code()).then_some(failure)
 }
 
-/// Cuts a message at the bound of a header.
+/// Shortens a message so that it fits into an HTTP/2 header.
 fn truncate_message(mut text: String) -> String {
     if text.len() > FAILURE_MESSAGE_BYTES_MAX {
         text.truncate(text.floor_char_boundary(FAILURE_MESSAGE_BYTES_MAX));

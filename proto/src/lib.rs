@@ -1,4 +1,7 @@
 //! The wire: generated types and services, and their conversions to and from `sched-core`.
+//!
+//! The `.proto` files are the only description of each message, for gRPC, JSON and OpenAPI. The state machine has its own types, so that
+//! the API and the stored format can change separately. Handlers are in the node, and retries in the client.
 #![forbid(unsafe_code)]
 
 pub mod action;

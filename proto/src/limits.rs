@@ -6,7 +6,7 @@ use sched_core::Rejection;
 pub const MESSAGE_BYTES_MAX: usize = 4 * 1024 * 1024;
 /// Size of a client's batch, in bytes: half of [`MESSAGE_BYTES_MAX`], because the last item may be a large one.
 pub const BATCH_BYTES_TARGET: usize = MESSAGE_BYTES_MAX / 2;
-/// Items of one `SubmitMany`: they fit one entry of the log.
+/// Maximum number of items in one `SubmitMany`, so that they fit into one log entry.
 pub const SUBMIT_MANY_ITEMS_MAX: usize = 1000;
 /// Default number of entries in a page.
 pub const PAGE_ITEMS_DEFAULT: u32 = 100;
@@ -18,8 +18,8 @@ pub const CURSOR_BYTES_MAX: usize = 1024;
 pub const WAIT_MS_MAX: u64 = 30_000;
 /// Maximum number of bytes of output in one `LogsChunk`.
 pub const LOGS_CHUNK_BYTES_MAX: usize = 64 * 1024;
-/// Longest message of a refusal, in bytes. It travels in HTTP/2 headers twice (as text and in its trailer), and a peer drops
-/// the connection when its headers exceed 16 KiB.
+/// Longest message of a rejection, in bytes. It travels in HTTP/2 headers twice (as text and in its trailer), and a peer drops the
+/// connection when its headers exceed 16 KiB.
 pub const FAILURE_MESSAGE_BYTES_MAX: usize = 2 * 1024;
 /// Default timeout of an HTTP action, in milliseconds.
 pub const HTTP_TIMEOUT_MS_DEFAULT: u64 = 30_000;

@@ -1,11 +1,13 @@
 //! Metadata of calls: the leader's address, and marks of forwarded calls.
+//!
+//! These values concern the route of a call and not its content, so they travel as gRPC headers instead of in every message.
 
 use tonic::metadata::{Ascii, MetadataMap, MetadataValue};
 
 /// Response metadata: the leader's client address, `host:port`.
 pub const LEADER_ADDRESS_KEY: &str = "sched-leader";
-/// Trailer of a refusal: an encoded `Failure`. `grpc-status-details-bin` is reserved for a `google.rpc.Status`, and gRPC for Go turns a status
-/// with anything else there into `Internal`.
+/// Trailer of a rejection: an encoded `Failure`. `grpc-status-details-bin` is reserved for a `google.rpc.Status`, and gRPC for Go turns a
+/// status with anything else there into `Internal`.
 pub const FAILURE_TRAILER_KEY: &str = "sched-failure-bin";
 /// Request metadata: the node that forwarded the call and its term, `node,term`. Such a call is never forwarded again.
 pub const FORWARDED_FOR: &str = "sched-forwarded-for";
@@ -13,17 +15,17 @@ pub const FORWARDED_FOR: &str = "sched-forwarded-for";
 pub const CLIENT_ORIGIN_KEY: &str = "sched-origin";
 /// Request metadata of a forwarded call: the IP address of the client it came from. A call that a node makes itself has none.
 pub const CLIENT_ADDRESS_KEY: &str = "sched-address";
-/// Request metadata, whatever its value: a read of runs is answered by the node that is asked. It is as fresh as any, but only the leader
+/// Request metadata, whatever its value: a read of runs is served by the node that is asked. It is as fresh as any, but only the leader
 /// knows the progress of running attempts. Callers use it to compare nodes.
 pub const LOCAL_READ: &str = "sched-here";
-/// Request metadata, whatever its value: a read is answered from the tables of the node that is asked, as they are. The node asks no quorum
-/// whether they are up to date, so there is an answer without one, too.
+/// Request metadata, whatever its value: a read is served from the tables of the node that is asked, as they are. The node asks no quorum
+/// whether they are up to date, so there is a reply without one, too.
 pub const UNCONFIRMED_READ: &str = "sched-unconfirmed";
 /// Request metadata of a worker's stream, whatever its value: the worker cannot reach the leader, so a follower passes the stream on.
 pub const WORKER_RELAY_KEY: &str = "sched-relay";
 /// Request metadata: the caller's trace, as W3C's Trace Context defines it.
 pub const TRACEPARENT: &str = "traceparent";
-/// The name by which clients call any node of any cluster, in place of its address: a browser never does.
+/// The host name that our clients use for every node, in place of its address. Browsers never use it.
 pub const CLUSTER_HOST: &str = "sched.internal";
 /// Longest address taken from metadata, in bytes: a DNS name and a port.
 const ADDRESS_BYTES_MAX: usize = 262;
@@ -65,7 +67,7 @@ pub fn is_forwarded(metadata: &MetadataMap) -> bool {
     metadata.contains_key(FORWARDED_FOR)
 }
 
-/// Asks for the answer of the node that the call goes to.
+/// Marks a read so that the receiving node serves it, instead of forwarding it to the leader.
 pub fn set_local_read(metadata: &mut MetadataMap) {
     metadata.insert(LOCAL_READ, MetadataValue::from_static("1"));
 }

@@ -5,7 +5,7 @@
 //! run its arguments, variables or input as code, so the placeholders of commands and containers need choices or a pattern.
 //!
 //! The leader checks the values when a run is asked for, and again when it fills in the action for a worker. The task may have changed in
-//! between, and a follower gets values that only another task has checked.
+//! between, and a downstream task gets values that only another task has checked.
 
 use crate::action::Action;
 use crate::pattern::compile_value_pattern;
@@ -16,12 +16,12 @@ use sched_core::text::{closest_match, truncate_for_message};
 use sched_core::validate::{validate_name, validate_text, validate_trigger_params};
 use std::sync::LazyLock;
 
-/// More choices do not fit a list in a form.
+/// Maximum number of choices of a parameter. More would not fit a list in a form.
 const CHOICES_MAX: usize = 100;
-/// Each placeholder can grow to the size of a value.
+/// Maximum number of placeholders. It limits the size of the action after the values are filled in.
 const PLACEHOLDERS_MAX: usize = 100;
 
-// The expression is constant, and tests use it.
+// `expect` cannot fail: the expression is constant, and tests compile it.
 static PLACEHOLDER: LazyLock<regex::bytes::Regex> =
     LazyLock::new(|| regex::bytes::Regex::new(r"(?-u)\{param: ?(\w{1,64})\}").expect("a valid expression"));
 
@@ -78,7 +78,7 @@ fn check_declaration(field: &str, spec: &ParamSpec) -> Result<(), Rejection> {
     checked.map_err(|problem| invalid("default", problem))
 }
 
-/// The error leaves out the value: it can become the reason of a run, which viewers read.
+/// Checks a value against its declaration. The error omits the value, because it can become the reason of a run, which viewers read.
 fn check_value(spec: &ParamSpec, value: &String) -> Result<(), String> {
     match (&spec.pattern, spec.choices.as_slice()) {
         (Some(pattern), _) if !compile_value_pattern(pattern)?.is_match(value.as_bytes()) => {
@@ -177,7 +177,7 @@ fn fill(task: &TaskSpec, values: &[(String, String)]) -> Result<Action, Rejectio
     }
 }
 
-/// Refuses the parameters among `names` that accept any value.
+/// Rejects the parameters among `names` that accept any value.
 fn require_limited_values(task: &TaskSpec, names: &[String]) -> Result<(), Rejection> {
     let is_free = |spec: &ParamSpec| spec.pattern.is_none() && spec.choices.is_empty();
     match names.iter().find(|name| task.params.get(*name).is_some_and(is_free)) {
@@ -199,7 +199,7 @@ struct Filler<'a> {
 }
 
 impl<'a> Filler<'a> {
-    /// Returns the value for a text that is exactly one placeholder.
+    /// Returns the value for a string that is exactly one placeholder.
     fn value_for(&mut self, text: &[u8]) -> Option<&'a str> {
         let found = PLACEHOLDER.captures(text).filter(|found| found[0].len() == text.len())?;
         self.names.push(String::from_utf8_lossy(&found[1]).into_owned());
@@ -232,7 +232,7 @@ impl<'a> Filler<'a> {
 
     /// Fills a whole content, or the strings of a JSON text. The rest of the text stays as it is, with its order and its numbers.
     fn fill_content(&mut self, content: &mut Bytes) {
-        // The expression is constant, and tests use it.
+        // `expect` cannot fail: the expression is constant, and tests compile it.
         static STRING: LazyLock<regex::bytes::Regex> = LazyLock::new(|| {
             regex::bytes::Regex::new(r#"(?-u)"((?:[^"\\]|\\.)*)"(\s*:)?"#).expect("a valid expression")
         });

@@ -2,7 +2,7 @@
 
 use regex::bytes::{Regex, RegexBuilder};
 
-/// Memory of a compiled expression: a short text can ask for very much.
+/// Memory limit of a compiled expression, because a short pattern can compile to a very large program.
 const COMPILED_BYTES_MAX: usize = 1024 * 1024;
 /// The same for the pattern of a parameter, which the leader compiles at the start of a run.
 const VALUE_COMPILED_BYTES_MAX: usize = 128 * 1024;

@@ -81,7 +81,7 @@ fn redact_url(url: &str) -> String {
     shown
 }
 
-/// Hides a text, unless it is empty.
+/// Hides a string, unless it is empty.
 pub fn redact_text(value: &mut String) {
     if !value.is_empty() {
         REDACTED_VALUE.clone_into(value);
@@ -107,7 +107,7 @@ pub fn check_not_redacted(action: &Action, policy: &PolicySpec) -> Result<(), Re
             .or_else(|| find_redacted_content("action.stdin", &action.stdin)),
         Action::Http(action) => {
             let headers = action.headers.iter().map(|header| (&header.name, &header.value));
-            // Also in an address within the address.
+            // Search the whole URL, because its query can contain another URL with a hidden password.
             let has_password = [format!(":{MASK}@"), format!("//{REDACTED_VALUE}@")]
                 .iter()
                 .any(|hidden| action.url.contains(hidden.as_str()));
@@ -138,7 +138,7 @@ pub fn check_params_not_redacted(params: &[(String, String)]) -> Result<(), Reje
     find_redacted_entry("params", pairs).map_or(Ok(()), Err)
 }
 
-/// Returns the refusal of the first hidden value that has a name.
+/// Returns a rejection that names the first entry whose value is redacted.
 fn find_redacted_entry<'a>(
     field: &str,
     values: impl IntoIterator<Item = (&'a String, &'a String)>,

@@ -133,7 +133,7 @@ where
     /// Sends a request once, and returns its reply.
     ///
     /// # Errors
-    /// The node refuses, or the connection fails.
+    /// The node rejects the call, or the connection fails.
     pub async fn unary<R: UnaryRpc>(self, request: Request<R>) -> Result<Response<R::Reply>, Status> {
         let request = request.map(|message| message.encode_to_vec().into());
         let (metadata, reply, extensions) = self.unary_encoded(R::PATH, request).await?.into_parts();
@@ -144,7 +144,7 @@ where
     /// Like [`unary`](Self::unary), for encoded messages.
     ///
     /// # Errors
-    /// The node refuses, or the connection fails.
+    /// The node rejects the call, or the connection fails.
     pub async fn unary_encoded(
         mut self,
         path: &'static str,
@@ -157,7 +157,7 @@ where
     /// Sends a request once, and returns its stream of replies.
     ///
     /// # Errors
-    /// The node refuses, or the connection fails.
+    /// The node rejects the call, or the connection fails.
     pub async fn stream<R: Rpc>(mut self, request: Request<R>) -> Result<Response<Streaming<R::Reply>>, Status> {
         self.wait_until_ready().await?;
         self.0.server_streaming(request, PathAndQuery::from_static(R::PATH), ProstCodec::default()).await

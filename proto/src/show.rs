@@ -126,7 +126,7 @@ pub fn params_by_key(params: &[v1::Param]) -> BTreeMap<String, String> {
     params.iter().map(|param| (param.key.clone(), param.value.clone())).collect()
 }
 
-/// Returns a result as JSON, or else as a text; `None` for an empty one.
+/// Returns a result as JSON, or else as a string; `None` for an empty one.
 pub fn decode_result(bytes: &[u8]) -> Option<serde_json::Value> {
     let text = || serde_json::Value::from(String::from_utf8_lossy(bytes));
     (!bytes.is_empty()).then(|| serde_json::from_slice(bytes).unwrap_or_else(|_| text()))

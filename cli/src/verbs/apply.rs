@@ -1,4 +1,5 @@
-//! `enqueue -f`: sends the tasks of a file in batches, and each whose name is taken to the call `Apply`, which changes it or leaves it alone.
+//! `enqueue -f`: submits the tasks of a file in batches. A task whose name is taken is sent again with `Apply`, which updates it if it
+//! differs.
 
 use super::export::is_unique;
 use super::order::{prerequisites, sort_upstream_first};
@@ -22,15 +23,15 @@ use std::path::Path;
 
 /// Largest file, in bytes: hundreds of thousands of tasks.
 const FILE_BYTES_MAX: usize = 128 * 1024 * 1024;
-/// Number of tasks from which on progress is shown.
+/// Minimum number of tasks for which a progress bar is shown.
 const PROGRESS_BAR_TASKS_MIN: usize = 100;
-/// Maximum number of refusals that are shown one by one; the rest is counted.
+/// Maximum number of rejections that are shown one by one; the rest is counted.
 const REJECTIONS_PRINTED_MAX: usize = 20;
 /// Maximum number of concurrent calls of `Apply`. They share log entries.
 const CONCURRENT_APPLIES_MAX: usize = 32;
-/// Tasks of a file that are read again because they have calendars or needs. Each is a call.
+/// Maximum number of tasks with calendars or needs that are read back after they are enqueued. Each costs a call.
 const CALENDAR_LOOKUPS_MAX: usize = 100;
-/// Tasks of a file for which the node makes its slower checks. The rest of a larger file is enqueued at full speed.
+/// Number of tasks in a file for which the node computes warnings, which is slow. The remaining tasks are enqueued at full speed.
 const ADVISED_TASKS_MAX: usize = 1000;
 
 /// Options for applying a file, apart from creating and updating its tasks.
@@ -40,7 +41,7 @@ pub(super) struct ApplyOptions {
     pub(super) prune: Option<PruneSelector>,
     /// Names that are not pruned, although the file has no task for them.
     pub(super) spared: BTreeSet<String>,
-    /// Beginnings of further such names.
+    /// Prefixes of further names that are not pruned.
     pub(super) spared_prefixes: BTreeSet<String>,
     pub(super) wait: bool,
 }
@@ -81,7 +82,7 @@ pub(super) async fn apply_text(
         }
     }
     if !args.dry_run {
-        // Newest first: a follower that goes too must not report the loss of its parent.
+        // Dequeue the newest first, so that no warning names a downstream task that is pruned too.
         for handle in pruned.iter().rev() {
             let reply = cluster.client.dequeue(&TaskRef::Id(TaskId(handle.id)), false).await?;
             tasks::warn_about_orphans(&reply);
@@ -110,7 +111,7 @@ async fn submit(
     rejections: &mut RejectionPrinter,
 ) -> Result<Vec<AppliedTaskView>, CliError> {
     let progress = progress_bar(submissions.len());
-    // Where tasks follow others, each batch and each `Apply` waits for the one before.
+    // If tasks depend on each other, send one call at a time, so that upstream tasks exist first.
     let is_chained = |submission: &Submission| !prerequisites(&submission.spec).is_empty();
     let (batch, concurrent) = match submissions.iter().any(is_chained) {
         true => (SUBMIT_MANY_ITEMS_MAX, 1),
@@ -207,8 +208,8 @@ fn read_file(file: &Path) -> Result<(String, String), CliError> {
     Ok((name, text))
 }
 
-/// Turns every task of the file into a submission; a mistake in one keeps all from being sent. A task that others follow is moved before
-/// them. Also returns their numbers in the file.
+/// Turns every task of the file into a submission, upstream tasks first, and also returns each task's number in the file. One invalid task
+/// fails the whole file.
 fn parse_submissions(
     cluster: &CommandContext,
     file: &Path,
@@ -263,7 +264,8 @@ fn progress_bar(tasks: usize) -> ProgressBar {
     }
 }
 
-/// Applies a task that was not created because one with its name may exist. An existing one may have a time that has passed.
+/// Retries a rejected submission with `Apply` if a task with its name may exist. That includes an invalid submission, because the start
+/// time of an existing task may have passed.
 async fn apply_task_if_name_may_be_taken(
     cluster: &CommandContext,
     submission: &Submission,
@@ -278,7 +280,7 @@ async fn apply_task_if_name_may_be_taken(
     }
 }
 
-/// Asks what would become of each task.
+/// Asks the cluster what it would do with each task, without changing anything.
 async fn dry_run(
     cluster: &CommandContext,
     submissions: &[Submission],
@@ -333,7 +335,7 @@ fn created_result(accepted: v1::TaskReply, submission: &Submission) -> AppliedTa
     }
 }
 
-/// Prints refusals as they arrive, up to a limit.
+/// Prints rejections as they arrive, up to a limit.
 struct RejectionPrinter {
     name: String,
     /// The number of each task in the file.
@@ -342,7 +344,7 @@ struct RejectionPrinter {
 }
 
 impl RejectionPrinter {
-    /// Prints why a task was refused; `index` is its place among those that were sent.
+    /// Prints why a task was rejected; `index` is its place among those that were sent.
     fn report(&mut self, index: usize, spec: &TaskSpec, error: &ClientError) {
         self.told += 1;
         if self.told <= REJECTIONS_PRINTED_MAX {

@@ -16,8 +16,8 @@ use tempfile::NamedTempFile;
 
 /// Longest passphrase.
 const PASSPHRASE_BYTES_MAX: usize = 4096;
-/// Bytes written between two syncs. If the file is on the disk of a node, a single sync at the end would stop the node's log until all of it
-/// is written.
+/// Bytes written between two syncs. If the file is on the disk of a node, a single sync at the end would stop the node's log until all of
+/// it is written.
 const BYTES_BETWEEN_SYNCS: usize = 1 << 20;
 
 /// Summary of a written backup.
@@ -83,7 +83,7 @@ async fn stream_backup(
     Err(CliError::Failed("the backup ended early; try again".to_owned()))
 }
 
-/// A file that gets its name when it is complete, and is only for its owner.
+/// A file that appears under its name only when it is complete. Only its owner can read it.
 struct AtomicFile {
     path: PathBuf,
     folder: PathBuf,

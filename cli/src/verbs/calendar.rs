@@ -56,7 +56,7 @@ async fn set(cluster: &CommandContext, args: &SetCalendarArgs) -> Result<(), Cli
 
 async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let zones = SystemZones::open();
-    // Flags are checked before the file is read, although its zone may be another one.
+    // Check `--open` before the file is read. It is parsed again below, in the file's own time zone.
     let given = args.change.tz.as_deref().unwrap_or("UTC");
     find_zone(&zones, given)?;
     parse_open_times(&args.open, given, &zones)?;
@@ -101,7 +101,7 @@ async fn import(cluster: &CommandContext, args: &Import) -> Result<(), CliError>
     Ok(())
 }
 
-/// Lets the cluster read a file from an address, now and every day.
+/// Lets the cluster read a file from a URL, now and every day.
 async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), CliError> {
     let source = CalendarSource {
         url: args.url.clone().unwrap_or_default(),
@@ -112,7 +112,7 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
         invert: args.invert,
         strict: args.strict,
     };
-    // The fields have the names of the flags.
+    // The error begins with the name of a field, which is also the name of its flag.
     validate::validate_calendar_source(&source).map_err(|reject| CliError::Usage(format!("--{reject}")))?;
     let spec = CalendarSpec {
         source: Some(Box::new(source)),
@@ -123,12 +123,12 @@ async fn import_from_url(cluster: &CommandContext, args: &Import) -> Result<(), 
     Ok(())
 }
 
-/// Reads times that stay open.
+/// Parses the values of `--open`.
 fn parse_open_times(texts: &[String], zone_name: &str, zones: &SystemZones) -> Result<Vec<Interval>, CliError> {
     sched_document::parse_open_times(texts, zone_name, zones).map_err(CliError::usage_of("--open"))
 }
 
-/// Lists the entries that were not read, or refuses the file because of them.
+/// Lists the entries that were not read, or rejects the file because of them.
 fn report_skipped_entries(file: &str, left_out: &[SkippedEntry], is_strict: bool) -> Result<(), CliError> {
     for one in left_out.iter().take(SKIPPED_ENTRIES_PRINTED_MAX) {
         output::print_message(&format!("schedcli: left out: {file}, {one}"));

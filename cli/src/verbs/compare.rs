@@ -33,7 +33,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     let zone = args.tz.clone().map_or_else(import::system_zone_name, Ok)?;
     let zones = SystemZones::open();
     let context = Context { zones: &zones, zone: &zone, now: now() };
-    // The log of a single host needs no name.
+    // An unknown host name is no error: it is needed only if the log has several hosts.
     let host = machine::host_name(args).unwrap_or_default();
     let mut comparer = LogComparer::new(&jobs, &host, &context);
     read_log(reader, &mut comparer).map_err(|error| failed(error.to_string()))?;
@@ -41,7 +41,7 @@ pub(super) fn compare_with_log(global: &GlobalOptions, args: &Import, log: &Path
     output::print_data(global.output, &comparison, |comparison| format_comparison(comparison, system, &zone))
 }
 
-/// Passes the lines of a log on, each up to the limit.
+/// Feeds the lines of a log to the comparer. Overlong lines are cut.
 fn read_log(mut log: impl BufRead, comparer: &mut LogComparer<'_>) -> io::Result<()> {
     let mut line = Vec::new();
     while log.by_ref().take(LINE_BYTES_MAX).read_until(b'\n', &mut line)? > 0 {

@@ -52,7 +52,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     }
     warn_about_other_clusters(&exported, &specs);
     let references: Vec<&TaskSpec> = specs.iter().collect();
-    // Tasks of a cluster follow each other in a cycle only after changes that it does not refuse. Then any order is as good.
+    // Updates can leave tasks that depend on each other in a cycle. No valid order exists then, so the current one is kept.
     let order = sort_upstream_first(&references).unwrap_or_else(|_| (0..specs.len()).collect());
     let documents: Vec<Document> = order.into_iter().map(|place| Document::from_spec(&specs[place])).collect();
     let format = match cluster.global.output {
@@ -63,7 +63,7 @@ pub(super) async fn export(cluster: &CommandContext, args: &Export) -> Result<()
     if is_complete { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
 }
 
-/// Warns of tasks that another cluster would run again or refuse. Their documents stay exact, so that this cluster finds them unchanged.
+/// Warns of tasks that another cluster would run again or reject. Their documents stay exact, so that this cluster finds them unchanged.
 fn warn_about_other_clusters(tasks: &[&v1::Task], specs: &[TaskSpec]) {
     let names: BTreeSet<_> = specs.iter().map(|spec| (&spec.namespace, spec.name.as_ref())).collect();
     for (task, spec) in tasks.iter().zip(specs) {
@@ -115,8 +115,8 @@ async fn fetch_tasks(cluster: &CommandContext, words: &[String]) -> Result<Vec<v
     Ok(tasks)
 }
 
-/// Names the tasks that a task follows, because another cluster gives them other ids. Those that cannot be named are
-/// [`ClientError::Invalid`].
+/// Replaces the ids of upstream tasks by their names, because another cluster assigns other ids. Fails with [`ClientError::Invalid`] if a
+/// task cannot be named.
 async fn replace_upstream_ids_with_names(
     cluster: &CommandContext,
     mut spec: TaskSpec,

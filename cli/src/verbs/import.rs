@@ -74,7 +74,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     let text = serde_json::to_string(&documents).map_err(CliError::usage)?;
     let changes = apply::ApplyOptions {
         dry_run: !args.apply,
-        // People suspend a job in the old system once it runs here.
+        // Jobs without a task are not pruned, because people suspend a job in the old system once it runs here.
         spared: without_task.map(|job| job.name.clone()).collect(),
         spared_prefixes: invalid
             .filter_map(|job| Some(format!("{}~", args.user.as_deref().or(spool_user(job))?)))
@@ -85,7 +85,7 @@ pub(super) async fn apply(cluster: &CommandContext, args: &Import) -> Result<(),
     apply::apply_text(cluster, Path::new("import.json"), "import".to_owned(), &text, &changes).await
 }
 
-/// Returns the user in whose crontab a job is. A mistake there must not stop the import for others.
+/// Returns the user whose personal crontab has the job. A mistake in such a file must not stop the import for other users.
 fn spool_user(job: &Job) -> Option<&str> {
     match CrontabPlace::of(&job.source) {
         // The source may end with the number of a line.
@@ -94,7 +94,7 @@ fn spool_user(job: &Job) -> Option<&str> {
     }
 }
 
-/// Writes the plan to standard error if the output is for programs, so that no job differs without a word.
+/// Writes the plan to standard error if the output is JSON or YAML, so that the user still sees which jobs will behave differently.
 fn warn_of_differences(global: &GlobalOptions, jobs: &[Job]) {
     let differs = |job: &Job| !job.differences.is_empty() || !job.left_out.is_empty();
     if !global.output.is_human_readable() && jobs.iter().any(differs) {
@@ -161,7 +161,7 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     };
     let mut jobs = imported.map_err(CliError::Usage)?;
     sched_import::skip_taken_over_timers(&mut jobs, &files);
-    // Tasks travel as documents. One that cannot be read back must not stop the others.
+    // Tasks are sent as documents. Skip a job whose document is invalid, so that it does not fail the whole import.
     for job in &mut jobs {
         let read = |task| Document::from_spec(task).to_task(&document_context(&zones, Path::new("/"), &job.namespace));
         if let Some(Err(problem)) = job.task.as_ref().map(read) {
@@ -183,10 +183,10 @@ pub(super) fn read_jobs(args: &Import) -> Result<Vec<Job>, CliError> {
     Ok(jobs)
 }
 
-/// Makes timers of the crontabs of a machine with systemd-cron.
+/// The program with which systemd-cron turns crontabs into timers.
 const SYSTEMD_CRON_GENERATOR: &str = "/usr/lib/systemd/system-generators/systemd-crontab-generator";
 
-/// Returns the cron that this system has, by its name.
+/// Infers this machine's cron implementation from the name of its distribution.
 fn detect_cron_dialect() -> Result<Dialect, CliError> {
     if Path::new(SYSTEMD_CRON_GENERATOR).exists() {
         let what = "--from: systemd-cron reads the crontabs of this machine, and starts some jobs at other times than any cron; see what it \
@@ -219,7 +219,8 @@ pub(super) fn system_zone_name() -> Result<String, CliError> {
     }
 }
 
-/// The same for this machine's cron and systemd, which do not see the `TZ` of a login. `sudo` keeps it.
+/// Returns the time zone of this machine's cron and systemd. Fails if `TZ` names another zone: the daemons do not see that variable, but
+/// `sudo` passes it on to this command.
 fn daemon_zone_name() -> Result<String, CliError> {
     let zone = system_zone_name()?;
     let localtime = crate::machine::resolve("etc/localtime");
@@ -277,12 +278,12 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
     format!("{}{once}{common}{details}{head}{}", table.render(), without.concat())
 }
 
-/// Keeps the author of a job from adding lines to the plan.
+/// Escapes line breaks, so that the author of a job cannot forge lines of the plan.
 fn to_one_line(text: &str) -> String {
     text.replace('\n', "\\n")
 }
 
-/// Writes instants on the clock of a zone; only the first one has the year.
+/// Writes instants in a time zone; only the first one has the year.
 fn format_times(times: &[Timestamp], zone: &str) -> String {
     let clock = |at: &Timestamp| {
         let text = format_in_zone(*at, zone);

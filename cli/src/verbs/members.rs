@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Interval between checks of a node that is catching up: far shorter than any copy that is worth waiting for.
+/// How often to check whether a node has joined or caught up.
 const POLL_INTERVAL: Duration = Duration::from_millis(300);
 
 pub(super) async fn run_cluster_command(

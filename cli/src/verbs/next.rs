@@ -17,7 +17,7 @@ use serde::Serialize;
 use std::path::Path;
 use std::sync::Arc;
 
-/// The same with calendars of the cluster.
+/// Prints the next occurrences of a schedule that names calendars, which are read from the cluster.
 pub(super) async fn next_with_cluster_calendars(
     cluster: &CommandContext,
     args: &NextOccurrencesArgs,
@@ -79,7 +79,7 @@ pub(super) fn print_next_occurrences(
     }
 }
 
-/// Writes instants on the clock of a zone, one in each line; for a wide table in UTC.
+/// Writes instants in a time zone, one in each line; for a wide table in UTC.
 fn format_occurrences(times: &[Instant], format: Format, zone: &str) -> String {
     let line = |time: &Instant| match format {
         Format::Wide => format!("{time}\n"),
@@ -109,11 +109,11 @@ fn format_explanation(explained: &ScheduleExplanation, format: Format, zone: &st
 struct ExpressionExplanation {
     /// Meaning of the expression.
     meaning: String,
-    /// The same schedule as a task has it.
+    /// The equivalent schedule of a task.
     schedule: String,
-    /// The next runs there.
+    /// The next runs in the source system.
     there: Vec<Instant>,
-    /// The next runs here.
+    /// The next runs after an import.
     here: Vec<Instant>,
     differences: Vec<String>,
 }

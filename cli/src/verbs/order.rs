@@ -1,11 +1,11 @@
-//! The order of tasks that follow each other: a task is accepted only if those that it follows exist.
+//! Orders tasks that depend on each other. The cluster accepts a task only if its upstream tasks exist.
 
 use sched_core::ids::TaskRef;
 use sched_core::schedule::Schedule;
 use sched_core::task::TaskSpec;
 use std::collections::BTreeMap;
 
-/// Returns the tasks that a task follows or needs.
+/// Returns the upstream tasks of a task: those in `after`, `after_each` or `needs`.
 pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
     if let Schedule::After { parents, .. } = &spec.schedule {
         return parents.clone();
@@ -14,18 +14,17 @@ pub(super) fn prerequisites(spec: &TaskSpec) -> Vec<TaskRef> {
     needs.map(|(_, name)| TaskRef::parse(name, &spec.namespace)).collect()
 }
 
-/// Returns the places of the tasks in an order in which each one comes after the tasks that it follows, if those are in the list. Apart
-/// from that, the order stays.
+/// Returns the indexes of the tasks, ordered so that each task comes after its upstream tasks in the list. Otherwise the order is kept.
 ///
 /// # Errors
-/// Returns the places of tasks that follow each other in a circle.
+/// Returns the indexes of tasks that depend on each other in a cycle.
 pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec<usize>> {
     let named = specs.iter().enumerate().filter_map(|(place, spec)| {
         let name = spec.name.as_deref()?;
         Some(((spec.namespace.as_str(), name), place))
     });
     let places: BTreeMap<(&str, &str), usize> = named.collect();
-    // The last one is looked at first.
+    // Upstream tasks are listed in reverse, because the search pops them from the end.
     let parents = |place: usize| -> Vec<usize> {
         let place_of = |parent: &TaskRef| match parent {
             TaskRef::Name { namespace, name } => places.get(&(namespace.as_str(), name.as_str())).copied(),
@@ -35,7 +34,7 @@ pub(super) fn sort_upstream_first(specs: &[&TaskSpec]) -> Result<Vec<usize>, Vec
     };
     let mut order = Vec::with_capacity(specs.len());
     let (mut is_done, mut is_on_path) = (vec![false; specs.len()], vec![false; specs.len()]);
-    // Each task on the path follows the next one. Each entry also has its remaining parents. A loop, because a path can be very long.
+    // The stack of a depth-first search: each task with its unvisited upstream tasks. Recursion could overflow on a long chain.
     let mut path: Vec<(usize, Vec<usize>)> = Vec::new();
     for (start, _) in specs.iter().enumerate() {
         if !is_done[start] {

@@ -18,7 +18,7 @@ use sched_proto::show::{Instant, State, decode_task_spec, format_run_id};
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-/// Time between two looks for a failed try. The end of a run is reported at once.
+/// How often to check for a failed try. The end of a run is reported at once.
 const TRY_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) async fn trigger_run(cluster: &CommandContext, args: &RunNow) -> Result<(), CliError> {
@@ -96,7 +96,7 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
         requests.push((task, request));
     }
     let (is_dry_run, has_several) = (args.request.dry_run, requests.len() > 1);
-    // A task that would be refused keeps all from being backfilled.
+    // Make a dry run for all tasks first, so that nothing is backfilled if one of them is rejected.
     if has_several && !is_dry_run {
         let check = |(task, request)| (task, v1::BackfillRequest { dry_run: true, ..request });
         cluster.call_for_each(requests.iter().cloned().map(check)).await.1?;
@@ -106,7 +106,7 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
         let done = match cluster.client.call(request).await {
             Ok(reply) => reply,
             Err(error) if !has_several => return Err(error.into()),
-            // Later tasks may need this one.
+            // Stop at the first failure, because later tasks may need this task.
             Err(error) => {
                 outcome = Err(CliError::About(format!("stopped at {task}"), Box::new(error)));
                 break;
@@ -128,7 +128,8 @@ pub(super) async fn backfill(cluster: &CommandContext, args: &Backfill) -> Resul
     outcome
 }
 
-/// Returns each task once, after those that it needs. In another order, a repeated run would pair with the earlier run of a needed task.
+/// Orders the tasks so that each comes once, after the tasks that it needs. Otherwise a repeated run would use the old run of a needed
+/// task.
 async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) -> Result<Vec<&'a str>, CliError> {
     if let [word] = words {
         return Ok(vec![word.as_str()]);
@@ -145,7 +146,7 @@ async fn sort_needed_first<'a>(cluster: &CommandContext, words: &'a [String]) ->
             names.push(word.as_str());
         }
     }
-    // Only followers can form a cycle, and the cluster refuses to backfill them.
+    // Only tasks with `after` or `after_each` can form a cycle. The cluster rejects their backfill, so their order does not matter.
     Ok(match sort_upstream_first(&specs.iter().collect::<Vec<_>>()) {
         Ok(order) => order.into_iter().map(|place| names[place]).collect(),
         Err(_) => names,
@@ -159,7 +160,7 @@ async fn change_runs(
     change: v1::RunChange,
     resolution: Option<i32>,
 ) -> Result<(), CliError> {
-    // All are read before the first is changed: a typing error changes nothing.
+    // Resolve all arguments before changing any run, so that a typing error changes nothing.
     let mut runs = Vec::with_capacity(args.runs.len());
     for word in &args.runs {
         runs.push(to_wire::run_id(cluster.resolve_run(word, change.usual_states()).await?));

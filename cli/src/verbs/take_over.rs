@@ -38,16 +38,17 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tempfile::NamedTempFile;
 
-/// The label of the tasks; its value is the machine. It replaces the label of imports, so that no `--prune` dequeues them.
+/// Label of tasks that were taken over; its value is the host name. It replaces the label of imports, so that `--prune` does not dequeue
+/// them.
 const TAKE_OVER_LABEL: &str = "taken-over";
 const RECORD_FOLDER: &str = "var/lib/sched-import";
 const RECORD_FILE: &str = "var/lib/sched-import/taken-over.json";
 /// Age up to which all occurrences of an interrupted take-over are backfilled. Of older ones, only the latest is.
 const BACKFILL_AGE_MS_MAX: i64 = 300_000;
-/// Time for the worker of a new cluster to connect, and between two looks for it.
+/// How long to wait for this machine's worker to connect, and how often to check for it.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(15);
 const WORKER_POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// Time for the worker to try a user, and for which the trial stays in the lists.
+/// How long to wait for the trial run that checks a user, and how long the cluster keeps that run.
 const TRIAL_TIMEOUT: Duration = Duration::from_secs(60);
 const TRIAL_KEEP_FOR: &str = "1m";
 
@@ -75,10 +76,10 @@ struct Handover {
 }
 
 impl Record {
-    /// Reads the record. No other command can, until the returned lock is dropped.
+    /// Locks and reads the record. Other take-overs and undos fail until the returned file is dropped.
     fn open(cluster: String) -> Result<(Self, File), CliError> {
         let (folder, path) = (machine::resolve(RECORD_FOLDER), machine::resolve(RECORD_FILE));
-        // Everyone who can open the folder could hold its lock.
+        // Make the folder private, because any user who can open it could take its lock.
         let close = |()| std::fs::set_permissions(&folder, Permissions::from_mode(0o700));
         let lock = std::fs::create_dir_all(&folder).and_then(close).and_then(|()| File::open(&folder));
         let lock = lock.map_err(file_error(&folder))?;
@@ -170,7 +171,7 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     for job in &mut jobs {
         planned.extend(plan_handover(job, &host, cluster.global.namespace())?);
     }
-    // Lines that share a task move together.
+    // Several crontab lines can form one task, which is handed over only once.
     let mut names = BTreeSet::new();
     planned.retain(|job| names.insert(job.name.clone()));
     if cluster.global.output.is_human_readable() && !jobs.is_empty() {
@@ -211,9 +212,10 @@ pub(super) async fn take_over(cluster: &CommandContext, args: &Import) -> Result
     }
 }
 
-/// Gives back the jobs of a failed take-over, but not those with the `earlier` tasks. Returns a message about the state that it leaves.
+/// Gives back the jobs of a failed take-over. `earlier` has the task ids of previous take-overs, which stay. Returns a message about the
+/// resulting state.
 async fn roll_back(cluster: &CommandContext, record: &mut Record, earlier: &BTreeSet<u64>) -> String {
-    // An undo that has begun must be completed, so it begins only if the cluster answers.
+    // An undo that has begun must be completed, so it begins only if the cluster replies.
     let returned = match running_cluster_id(cluster).await {
         Ok(_) => return_jobs(cluster, record, earlier).await,
         Err(error) => Err(error),
@@ -235,7 +237,7 @@ async fn roll_back(cluster: &CommandContext, record: &mut Record, earlier: &BTre
     format!("schedcli: the take-over is incomplete, and its rollback has failed: {error}\n{state}")
 }
 
-/// Binds the task of a job to this machine, or leaves the job with its original.
+/// Plans a task that runs the job on this machine only. Returns `None` if the job has to stay with cron or systemd.
 fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Handover>, CliError> {
     let (Some(origin), Some(mut task)) = (job.origin.clone(), job.task.clone()) else {
         if job.task.is_some() {
@@ -286,7 +288,7 @@ fn required_labels(task: &TaskSpec) -> Vec<&str> {
     required.map(|(_, label)| label).collect()
 }
 
-/// Returns the id of the cluster, if it starts runs and carries out changes at once.
+/// Returns the id of the cluster. Fails if the scheduler is shut down, because changes would then wait in the spool.
 async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError> {
     let status = cluster.client.confirmed_status().await?;
     if status.state() != v1::SchedulerState::Running {
@@ -295,7 +297,7 @@ async fn running_cluster_id(cluster: &CommandContext) -> Result<String, CliError
     Ok(status.cluster)
 }
 
-/// Returns all workers, as soon as that of this machine is connected or the wait has ended. It may have been set up a moment ago.
+/// Waits for this machine's worker, which may have been set up a moment ago. Returns all workers, even after a timeout.
 async fn wait_for_own_worker(cluster: &CommandContext, host: &str) -> Result<Vec<v1::Worker>, CliError> {
     let is_own = |worker: &v1::Worker| {
         worker.state() == v1::WorkerState::Connected && worker.labels.get("host").is_some_and(|label| label == host)
@@ -335,7 +337,7 @@ async fn check_handovers(
     Ok(passed)
 }
 
-/// Checks that the task of a job, and no other one, will run in its place.
+/// Checks that exactly one worker can run the job's task, and that no existing task would run the job too.
 async fn check_handover(
     cluster: &CommandContext,
     job: &Handover,
@@ -407,7 +409,7 @@ async fn check_user(
 /// Runs a trial as a user, and returns why it fails. Only the worker knows whether its owner allows the user, and whether the account may
 /// run jobs. The trial looks for a new file of this machine, because a worker elsewhere can have the same host name.
 async fn try_user(cluster: &CommandContext, spec: &TaskSpec, user: Option<String>) -> Result<Option<String>, CliError> {
-    // Only root can write to `/run`, but a session may have a `/tmp` of its own.
+    // Prefer `/run`, because the worker may have a private `/tmp`. Only root can write to `/run`.
     let marker = NamedTempFile::new_in("/run").or_else(|_| NamedTempFile::new_in("/tmp"));
     let marker = marker.map_err(file_error(Path::new("/tmp")))?;
     let action = CommandAction {
@@ -463,7 +465,7 @@ async fn move_jobs(
     Ok(moved)
 }
 
-/// Moves a job of the record, or gives it back if it fails alone.
+/// Moves a job to the cluster. If a job from a user's crontab fails, only that job is given back to cron.
 async fn try_to_move_job(
     cluster: &CommandContext,
     record: &mut Record,
@@ -481,7 +483,7 @@ async fn try_to_move_job(
     }
 }
 
-/// Carries out steps 2 to 4.
+/// Switches the original job off, creates its task, and backfills the occurrences in between.
 async fn move_job(
     cluster: &CommandContext,
     record: &mut Record,
@@ -519,7 +521,7 @@ async fn move_job(
     Ok(moved)
 }
 
-/// Returns the instant from which a new task has its occurrences: its creation, or an earlier one that is due or has a run.
+/// Returns the instant from which a new task handles occurrences itself: its creation, or an earlier occurrence that is due or has a run.
 async fn schedule_start(cluster: &CommandContext, task: &v1::Task) -> Result<Timestamp, CliError> {
     let next = next_run_time(task.next_run).map(|at| at.0.as_millis());
     let request = v1::ListRunsRequest {
@@ -543,7 +545,7 @@ pub(super) async fn undo(cluster: &CommandContext) -> Result<(), CliError> {
         if machine::exists(&job.origin, &job.name)? {
             machine::check_rights(&job.origin)?;
         }
-        // A token that may change a task may also dequeue it.
+        // Test the right to dequeue with a dry run of an empty change, which needs the same right.
         let request = v1::ApplyRequest {
             task: Some(to_wire::task_ref(&job.task_ref())),
             definition: Some(v1::apply_request::Definition::Patch("{}".to_owned())),
@@ -576,7 +578,7 @@ async fn return_jobs(
         if !machine::exists(&job.origin, &job.name)? {
             returned.extend(task.map(|task| to_result(task, "kept: its original is gone")));
         } else {
-            // A dequeued task has no name to find it by.
+            // Record the id first: once the task is dequeued, it cannot be found by name.
             job.id = task.as_ref().map(|task| task.id);
             record.put(&job)?;
             let task = return_job(cluster, &job, task).await?;

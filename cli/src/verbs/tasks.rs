@@ -18,7 +18,7 @@ use sched_proto::convert::to_wire;
 use sched_proto::show::decode_task_spec;
 use sched_proto::v1::TaskState;
 
-/// A ledger that keeps changing while it is read is shown as it was read last.
+/// Maximum number of reads of a ledger that keeps changing. The last read is shown.
 const LEDGER_READS_MAX: u32 = 10;
 
 fn print_task_handles(cluster: &CommandContext, handles: &[v1::TaskReply]) -> Result<(), CliError> {
@@ -77,7 +77,7 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
     let in_zone = |tz: Option<&str>| {
         args.request.to_message(&args.task, &cluster.request_scope(tz)?).map_err(request_field_usage_error)
     };
-    // A text that is not a time in any zone is refused before the cluster is asked for the task's zone.
+    // Parse the time in UTC first, so that invalid input fails before the cluster is asked for the task's zone.
     let mut to = in_zone(Some(args.tz.as_deref().unwrap_or("UTC")))?;
     if args.request.at.is_some() && args.tz.is_none() {
         let task = cluster.client.task(&cluster.task_ref(&args.task)).await?.task;
@@ -87,7 +87,8 @@ pub(super) async fn move_task(cluster: &CommandContext, args: &MoveTask) -> Resu
     cluster.print_one(&handle, view::format_task_handles)
 }
 
-/// Returns the named tasks, or else the ids of the active tasks with the labels that are, or are not, `paused`.
+/// Returns the tasks that the arguments name. With `--label`, returns the ids of the matching active tasks whose pause state equals
+/// `paused`.
 async fn select_tasks(cluster: &CommandContext, args: &TaskSelection, paused: bool) -> Result<Vec<String>, CliError> {
     if args.label.is_empty() {
         return Ok(args.tasks.clone());
@@ -168,7 +169,7 @@ pub(super) async fn list(cluster: &CommandContext, args: &ListTasksArgs) -> Resu
     let mut states: Vec<TaskState> = args.state.iter().flat_map(|word| to_task_states(*word)).copied().collect();
     states.sort_unstable();
     states.dedup();
-    // Paused tasks have a list of their own.
+    // The node can list paused tasks directly, without reading all others.
     let order = match args.state[..] {
         [TaskStateArg::Paused] => v1::TaskOrder::Paused,
         _ => v1::TaskOrder::Unspecified,

@@ -27,11 +27,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// Largest form.
+/// Maximum size of a request body.
 const BODY_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Pause after a connection could not be taken.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// First part of the path that works once.
+/// Path prefix of the one-time login link.
 const LOGIN_LINK_PREFIX: &str = "/enter/";
 /// Headers of the browser that pages need.
 const FORWARDED_HEADERS: [header::HeaderName; 5] =
@@ -48,10 +48,10 @@ struct Proxy {
     port: u16,
     /// Value of the browser's cookie.
     secret: String,
-    /// Last part of the link that works once.
+    /// Secret code at the end of the one-time login link.
     code: String,
     is_used: AtomicBool,
-    /// Why the cluster did not answer, once it is known.
+    /// Why the cluster did not reply, once it is known.
     problem: Mutex<String>,
 }
 
@@ -72,11 +72,11 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
     let link = format!("http://127.0.0.1:{port}{LOGIN_LINK_PREFIX}{}", proxy.code);
     output::write(format!("{link}\n").as_bytes())?;
     output::print_hint("The link works once. Stop the dashboard with Ctrl-C.");
-    // Each user of the machine can read the arguments of the browser, and could be faster.
+    // Once the link is an argument of the browser, other users of this machine can read it, and could use it first.
     let is_link_public = output::is_terminal() && !args.no_open && open_browser(&link);
     loop {
         let Ok((stream, peer)) = listener.accept().await else {
-            // Too many files are open. Some connection will end.
+            // Probably too many files are open. Wait for a connection to close.
             tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
             continue;
         };
@@ -90,7 +90,7 @@ pub(super) async fn run_ui_command(cluster: &CommandContext, args: &DashboardArg
                 let proxy = proxy.clone();
                 async move { Ok::<_, Infallible>(proxy.handle_request(request).await) }
             });
-            // The browser has closed the connection, or speaks no HTTP.
+            // Ignore errors: they mean that the browser has closed the connection, or does not speak HTTP.
             let _ = auto::Builder::new(TokioExecutor::new()).serve_connection(TokioIo::new(stream), service).await;
         });
     }
@@ -139,7 +139,7 @@ fn constant_time_eq(one: &str, other: &str) -> bool {
 
 impl Proxy {
     fn cookie_name(&self) -> String {
-        // Browsers share cookies between ports.
+        // The name includes the port, because browsers share cookies between the ports of a host.
         format!("sched-ui-{}", self.port)
     }
 
@@ -159,14 +159,14 @@ impl Proxy {
             Ok(response) => response,
             Err(problem) => {
                 let mut response = text_response(StatusCode::BAD_GATEWAY, &problem);
-                // The page comes back by itself.
+                // Make the browser reload the page until the cluster responds again.
                 response.headers_mut().insert("refresh", HeaderValue::from_static("3"));
                 response
             }
         }
     }
 
-    /// Refuses requests that another site's page makes, or that name another host.
+    /// Rejects requests that another site's page makes, or that name another host.
     fn check_host_and_origin(&self, method: &Method, headers: &HeaderMap) -> Result<(), (StatusCode, &'static str)> {
         let value = |name: &str| headers.get(name).map(|value| value.to_str().unwrap_or("?"));
         let own = ["127.0.0.1", "localhost"].map(|host| format!("{host}:{}", self.port));
@@ -175,7 +175,7 @@ impl Proxy {
         };
         let is_foreign = value("origin").is_some_and(|origin| origin != format!("http://{host}"))
             || value("sec-fetch-site").is_some_and(|site| !["same-origin", "none"].contains(&site));
-        // A link on another page may lead here.
+        // A user may follow a link from another site, so plain navigation is allowed.
         let is_visit =
             method == Method::GET && value("origin").is_none() && value("sec-fetch-dest") == Some("document");
         if is_foreign && !is_visit {
@@ -229,7 +229,7 @@ impl Proxy {
         Ok(response)
     }
 
-    /// Prints why the cluster does not answer, once.
+    /// Prints why the cluster does not reply, once.
     fn report_problem_once(&self, problem: &str) -> String {
         let mut last = self.problem.lock();
         if *last != problem {

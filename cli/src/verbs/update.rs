@@ -14,7 +14,7 @@ use sched_proto::show::decode_task_spec;
 use std::path::Path;
 use std::process::Command;
 
-/// How often it is read again because it changed in between.
+/// Maximum number of attempts when someone else changes the task at the same time.
 const CONFLICT_RETRIES_MAX: usize = 5;
 
 pub(super) async fn update(cluster: &CommandContext, args: &UpdateTaskArgs) -> Result<(), CliError> {

@@ -5,9 +5,9 @@ use crate::output;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 
-/// Warnings that are printed. Each task of a large file can have its own.
+/// Maximum number of warnings to print. Each task of a large file can have its own.
 const WARNINGS_PRINTED_MAX: usize = 20;
-/// Tasks that one warning names.
+/// Maximum number of tasks that one warning names.
 const NAMES_PER_WARNING_MAX: usize = 3;
 
 /// Prints each warning once, with the names of its tasks, if the output is for people.

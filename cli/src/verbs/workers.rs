@@ -8,7 +8,7 @@ use sched_client::v1;
 use sched_document::view::{ForgottenWorkerView, WorkerDrainView};
 use std::time::Duration;
 
-/// Pause between two looks at a worker that is being drained.
+/// How often to check whether a drained worker still has runs.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run_workers_command(cluster: &CommandContext, verb: Option<WorkersVerb>) -> Result<(), CliError> {

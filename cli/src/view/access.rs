@@ -177,7 +177,7 @@ pub(crate) fn format_audit_table(lines: &[v1::AuditLine]) -> String {
     Table::format(["AT", "WHO", "FROM", "CALL", "WHAT"], lines, audit_cells)
 }
 
-/// Writes lines as they come, when the width of later ones is not known.
+/// Formats audit lines without aligned columns, because `--follow` cannot know the width of later lines.
 pub(crate) fn audit_lines(lines: &[v1::AuditLine]) -> String {
     let line = |line| escape_line(&audit_cells(line).join("  ")).trim_end().to_owned() + "\n";
     lines.iter().map(line).collect()

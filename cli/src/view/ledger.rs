@@ -4,7 +4,7 @@ use super::{Table, or_dash, time};
 use sched_document::view::OccurrenceView;
 use sched_proto::show::{Instant, format_run_id};
 
-/// Lists the outcomes of occurrences, on the clock of a zone. Without one, instants stay in UTC.
+/// Lists the outcomes of occurrences, in a time zone. Without one, instants stay in UTC.
 pub(crate) fn occurrence_table(list: &[OccurrenceView], zone: Option<&str>) -> String {
     let clock =
         |instant: Instant| zone.map_or_else(|| instant.to_string(), |zone| time::format_occurrence(instant, zone));

@@ -15,7 +15,7 @@ fn format_run_state(run: &v1::Run) -> String {
     }
 }
 
-/// How long it has run, or ran; unknown for a LOST run.
+/// Formats the duration of a run so far. The duration of a LOST run is unknown.
 fn format_run_duration(run: &v1::Run) -> Option<String> {
     let ms = match run.state() {
         RunState::Assigned | RunState::Running => {
@@ -27,12 +27,12 @@ fn format_run_duration(run: &v1::Run) -> Option<String> {
     ms.map(time::format_duration)
 }
 
-/// Returns the reason for its state, or its progress while it runs.
+/// Returns the progress of a run if it has any, or else the reason for its state.
 fn reason_or_progress(run: &v1::Run) -> String {
     run.progress.as_ref().map_or_else(|| run.reason.clone(), format_progress)
 }
 
-/// In one line: `40 % resizing`.
+/// Formats progress in one line: `40 % resizing`.
 fn format_progress(progress: &v1::Progress) -> String {
     match (progress.percent, progress.message.as_str()) {
         (Some(percent), "") => format!("{percent} %"),
@@ -46,7 +46,7 @@ const NAME_COLUMN: usize = 1;
 
 /// Lists runs so that the usual ones fit 100 columns. `is_of_one_task` leaves out the name, which all of them share.
 pub(crate) fn format_run_table(runs: &[v1::Run], is_of_one_task: bool) -> String {
-    // The reason of a failure has the exit code.
+    // There is no column for the exit code, because the reason of a failure includes it.
     let mut header = vec!["RUN", "NAME", "STATE", "SCHEDULED", "STARTED", "FOR", "REASON"];
     if is_of_one_task {
         header.remove(NAME_COLUMN);

@@ -15,8 +15,8 @@ pub(crate) fn now() -> Timestamp {
     WorkerClock::system().wall_clock_time()
 }
 
-/// Writes an instant on the clock of a zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds are shown only if they
-/// are not zero. An unknown zone is UTC.
+/// Writes an instant in a time zone, as `systemctl list-timers` does: `Fri 2026-12-18 03:00 CET`. Seconds are shown only if they are not
+/// zero. An unknown zone is UTC.
 pub(crate) fn format_in_zone(at: Timestamp, zone: &str) -> String {
     let Some(zoned) = to_zoned(at, zone) else {
         return at.to_string();
@@ -31,7 +31,7 @@ fn to_zoned(at: Timestamp, zone: &str) -> Option<jiff::Zoned> {
     Some(instant.to_zoned(zone.unwrap_or(jiff::tz::TimeZone::UTC)))
 }
 
-/// The same for an occurrence. Others may follow within the same second, so milliseconds are shown if they are not zero.
+/// Like [`format_in_zone`], but shows milliseconds unless they are zero, because several occurrences can share a second.
 pub(crate) fn format_occurrence(at: Instant, zone: &str) -> String {
     match to_zoned(at.0, zone) {
         Some(zoned) if zoned.subsec_nanosecond() != 0 => zoned.strftime("%a %Y-%m-%d %H:%M:%S%.f %Z").to_string(),
@@ -39,12 +39,12 @@ pub(crate) fn format_occurrence(at: Instant, zone: &str) -> String {
     }
 }
 
-/// The same for an instant that may be absent.
+/// Like [`format_in_zone`], for an instant that may be absent.
 pub(crate) fn format_instant(at: Option<impl Into<Instant>>, zone: &str) -> Option<String> {
     at.map(|at| format_in_zone(at.into().0, zone))
 }
 
-/// The same without the weekday, where columns are narrow: `2026-12-18 03:00 CET`.
+/// Like [`format_in_zone`], but without the weekday, for narrow columns: `2026-12-18 03:00 CET`.
 pub(crate) fn format_instant_without_weekday(at: impl Into<Instant>, zone: &str) -> String {
     let text = format_in_zone(at.into().0, zone);
     match text.split_once(' ') {
@@ -53,7 +53,7 @@ pub(crate) fn format_instant_without_weekday(at: impl Into<Instant>, zone: &str)
     }
 }
 
-/// Writes an instant beside an earlier one: on the same day of the same clock, only the time.
+/// Formats an instant, and omits its date if `earlier` has the same date and UTC offset.
 pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone: &str) -> String {
     match (to_zoned(instant.0, zone), to_zoned(earlier.0, zone)) {
         (Some(at), Some(earlier)) if at.date() == earlier.date() && at.offset() == earlier.offset() => {
@@ -63,12 +63,12 @@ pub(crate) fn format_omitting_same_date(instant: Instant, earlier: Instant, zone
     }
 }
 
-/// Puts the instants within a text on the clock of this machine.
+/// Rewrites the instants in a message to this machine's time zone.
 pub(crate) fn localize(text: &str) -> String {
     localize_instants(text, jiff::tz::TimeZone::system().iana_name().unwrap_or("UTC"))
 }
 
-/// Puts the instants within a text on the clock of a zone.
+/// Rewrites the instants in a message to the given time zone.
 pub(crate) fn localize_instants(text: &str, zone: &str) -> String {
     rewrite_instants(text, |at| format_in_zone(at, zone))
 }

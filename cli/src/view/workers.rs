@@ -38,7 +38,7 @@ pub(crate) fn format_worker_table(workers: &[v1::Worker]) -> String {
     );
     for worker in workers {
         if !worker.fault.is_empty() {
-            // Below the table: it is a sentence. Writing into a String cannot fail.
+            // A fault is a whole sentence, so it goes below the table. Writing into a String cannot fail.
             let _ = writeln!(text, "\n{}: {}", escape_line(&worker.name), escape_line(&worker.fault));
         }
     }

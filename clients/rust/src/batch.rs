@@ -1,4 +1,7 @@
 //! Many tasks at once: in one batch, or batch after batch.
+//!
+//! A batch shares one round trip, which makes it much faster than single calls. It is not a transaction: each task has its own request key
+//! and its own result.
 
 use crate::client::Client;
 use crate::endpoint::Connection;
@@ -12,16 +15,15 @@ use sched_proto::convert::{self, is_retryable};
 use sched_proto::limits::{BATCH_BYTES_TARGET, SUBMIT_MANY_ITEMS_MAX};
 use sched_proto::v1;
 
-/// Batches of [`Client::submit_all`] in flight at once: enough to keep a leader busy while one answer travels.
+/// Batches of [`Client::submit_all`] in flight at once: enough to keep a leader busy while one reply travels.
 const BATCHES_IN_FLIGHT: usize = 4;
 
 impl Client {
-    /// Submits tasks in one batch, each on its own: the results are in their order.
+    /// Submits tasks in one batch. Each is accepted or rejected on its own, and the results have the order of the input.
     ///
     /// # Errors
     ///
-    /// When no task was answered at all. An error of one task is in its own result. So is an error that hit the remaining tasks after some
-    /// were answered.
+    /// When no task got a reply. All other errors are in the results of the tasks that they concern.
     pub async fn submit_many(
         &self,
         submissions: &[Submission],
@@ -43,7 +45,7 @@ impl Client {
             let (batch, after) = rest.split_at(batch_len(rest));
             match self.submit_batch(batch).await {
                 Ok(results) => replies.extend(results),
-                // Keep the earlier answers: a caller that repeated those tasks under new keys would create them twice.
+                // Keep the earlier replies: a caller that repeated those tasks under new keys would create them twice.
                 Err(error) if !replies.is_empty() => {
                     replies.extend(rest.iter().map(|_| Err(error.clone())));
                     break;
@@ -71,8 +73,8 @@ impl Client {
             async move {
                 let reply = reply.await?;
                 *last.lock() = Some(reply.get_ref().clone());
-                // An item that a node could not decide is not refused: the batch goes to the next node, like a failed call. Under the same
-                // request keys, accepted items get the same answer as before.
+                // An item that a node could not decide is not rejected: the batch goes to the next node, like a failed call. Under the same
+                // request keys, accepted items get the same reply as before.
                 match reply.get_ref().results.iter().find_map(retryable_failure) {
                     Some(failure) => Err(convert::status_from_failure(failure)),
                     None => Ok(reply),
@@ -96,7 +98,7 @@ impl Client {
 
     /// Submits a stream of tasks in batches, several of them in flight at once, and returns the results in order.
     ///
-    /// Each result belongs to the task at the same position in the input. A batch that got no answer gives its error to each of its tasks,
+    /// Each result belongs to the task at the same position in the input. A batch that got no reply gives its error to each of its tasks,
     /// and the stream continues: whether to stop is the caller's decision.
     pub fn submit_all<S>(&self, submissions: S) -> impl Stream<Item = Result<v1::TaskReply, ClientError>>
     where
@@ -122,7 +124,7 @@ fn batch_len(items: &[v1::SubmitRequest]) -> usize {
     fits.count().max(1)
 }
 
-/// Returns why an item of a batch is neither accepted nor refused for good.
+/// Returns why an item of a batch is neither accepted nor rejected for good.
 fn retryable_failure(result: &v1::SubmitResult) -> Option<&v1::Failure> {
     match &result.result {
         Some(v1::submit_result::Result::Refused(failure)) if is_retryable(failure.kind()) => Some(failure),

@@ -7,9 +7,9 @@ use tokio::time::Instant;
 
 /// Size of the bucket.
 const TOKENS_MAX: f64 = 32.0;
-/// Refill by time: enough for a single call at its longest pause.
+/// Tokens added per second: enough for a single call that retries at the longest backoff.
 const TOKENS_PER_SECOND: f64 = 4.0;
-/// Refill by an answer. It is above 1, so that the waiting calls return to a healthy cluster in waves that double.
+/// Tokens added for each reply. With two, the number of retries doubles in each wave once the cluster has recovered.
 const TOKENS_PER_REPLY: f64 = 2.0;
 
 /// Tokens, and the time of their last refill.

@@ -1,4 +1,7 @@
 //! Building a client.
+//!
+//! Addresses and credentials that the caller omits are found as `schedcli` finds them. Building opens no connection, so it works while the
+//! cluster is down.
 
 use crate::budget::RetryBudget;
 use crate::call::{Options, RetryingCaller};
@@ -9,7 +12,7 @@ use crate::targets::KnownNodes;
 use sched_trust::Credentials;
 use std::sync::Arc;
 
-/// A client to be. See [`Client::builder`].
+/// Configures and builds a client. See [`Client::builder`].
 #[derive(Clone, Debug, Default)]
 pub struct ClientBuilder {
     endpoints: Option<Vec<String>>,
@@ -39,8 +42,8 @@ impl Client {
 }
 
 impl ClientBuilder {
-    /// Sets the addresses of nodes, `host:port`, any of which will do. Without them, the variable `SCHED_ENDPOINT` names them, or the context
-    /// that the credentials come from, or it is `127.0.0.1:7400`.
+    /// Sets the addresses of nodes, `host:port`, any of which will do. Without them, the variable `SCHED_ENDPOINT` names them, or the
+    /// context that the credentials come from, or it is `127.0.0.1:7400`.
     #[must_use]
     pub fn endpoints<I>(mut self, endpoints: I) -> Self
     where

@@ -1,4 +1,7 @@
-//! One call: sent to one node after the other until one answers or the deadline passes.
+//! One call: sent to one node after the other until one replies or the deadline passes.
+//!
+//! Each round tries every known node once, and goes to the leader next if a node names it. Rounds are separated by a backoff. The module
+//! tracks whether any attempt may have been carried out, so that an error can tell "not done" from "outcome unknown".
 
 use crate::budget::RetryBudget;
 use crate::endpoint::Connection;
@@ -23,12 +26,12 @@ pub struct Options {
     /// How long a call may take, all its attempts together. Longer than an election by default. No attempt starts in its last tenth,
     /// unless a whole [`attempt_timeout`](Self::attempt_timeout) is left.
     pub deadline: Duration,
-    /// How long one node may take to answer before the next is asked. A node that is stopped, but whose kernel still takes
-    /// connections, costs this much.
+    /// How long one node may take to reply before the next is asked. A node that is stopped, but whose kernel still takes connections,
+    /// costs this much.
     pub attempt_timeout: Duration,
     /// Pause after all nodes were asked without success; doubles up to [`backoff_max`](Self::backoff_max), and is jittered.
     pub backoff: Duration,
-    /// Longest such pause.
+    /// Upper limit of the pause between two rounds of attempts.
     pub backoff_max: Duration,
 }
 
@@ -43,7 +46,7 @@ impl Default for Options {
     }
 }
 
-/// Makes calls.
+/// Sends each call to one node after another, until one replies or the deadline passes.
 #[derive(Debug)]
 pub(crate) struct RetryingCaller {
     pub(crate) targets: KnownNodes,
@@ -57,9 +60,9 @@ enum AttemptOutcome<T> {
     Replied(Result<T, Failure>),
     /// Try again: at once at `hint`, else at the next node.
     Again { hint: Option<Arc<KnownNode>>, pause: Duration },
-    /// A server that is not a node answered.
+    /// A server that is not a node replied.
     Foreign,
-    /// The server does not belong to the cluster, and got nothing.
+    /// The server does not belong to the cluster, so nothing was sent to it.
     Untrusted(UntrustedServerError),
 }
 
@@ -67,9 +70,9 @@ enum AttemptOutcome<T> {
 struct AttemptHistory {
     started: Instant,
     said: Vec<NodeError>,
-    /// An attempt may have been carried out although its answer is missing.
+    /// An attempt may have been carried out although its reply is missing.
     maybe_done: bool,
-    /// The last refusal that was worth another try.
+    /// The last rejection that was worth another try.
     last_rejection: Option<Failure>,
 }
 
@@ -83,7 +86,7 @@ impl RetryingCaller {
         let mut record =
             AttemptHistory { started: Instant::now(), said: Vec::new(), maybe_done: false, last_rejection: None };
         let mut deadline = record.started + call.deadline;
-        // An attempt that the deadline cuts short gets no answer, and would turn "not sent" into "outcome unknown".
+        // An attempt that the deadline cuts short gets no reply, and would turn "not sent" into "outcome unknown".
         let attempt_min = call.attempt_timeout.min(call.deadline / 10);
         for round in 0_u32.. {
             let mut queue: VecDeque<Arc<KnownNode>> = self.targets.in_preferred_order().into();
@@ -181,7 +184,7 @@ impl RetryingCaller {
         }
     }
 
-    /// Classifies an error: an answer, a reason to try again, or a server that is not a node.
+    /// Classifies an error: a reply, a reason to try again, or a server that is not a node.
     fn classify_error<T>(
         &self,
         target: &Arc<KnownNode>,
@@ -233,14 +236,14 @@ impl RetryingCaller {
         }
     }
 
-    /// Returns the error for an unusable answer of the preferred node.
+    /// Returns the error for an unusable reply of the preferred node.
     pub(crate) fn protocol_error(&self, problem: String) -> ClientError {
         let targets = self.targets.in_preferred_order();
         let endpoint = targets.first().map(|target| target.address.to_string());
         ClientError::Protocol { endpoint: endpoint.unwrap_or_default(), problem }
     }
 
-    /// Returns the pause after a round, between a half and the whole of it, so that clients do not come back together.
+    /// Returns the backoff after a round, randomly shortened by up to half, so that clients do not all retry at once.
     pub(crate) fn backoff(&self, round: u32) -> Duration {
         let full = self.options.backoff.saturating_mul(1 << round.min(10)).min(self.options.backoff_max);
         full.mul_f64(rand::rng().random_range(0.5..1.0))
@@ -252,9 +255,9 @@ impl RetryingCaller {
 pub(crate) struct CallLimits {
     pub(crate) deadline: Duration,
     pub(crate) attempt_timeout: Duration,
-    /// How long a node is asked to wait before it answers; on top of the other limits.
+    /// How long a node is asked to wait before it replies; on top of the other limits.
     pub(crate) poll: Duration,
-    /// It changes something, so that an unknown outcome matters.
+    /// Whether the call changes state. Only then does an unknown outcome matter.
     pub(crate) changes: bool,
 }
 
@@ -274,7 +277,7 @@ impl AttemptHistory {
         }
     }
 
-    /// Returns the error of a call whose deadline has passed. A refusal with a retry delay counts as an answer: the cluster is reachable.
+    /// Returns the error of a call whose deadline has passed. A rejection with a retry delay counts as a reply: the cluster is reachable.
     fn into_error(self, call: CallLimits) -> ClientError {
         match self.last_rejection {
             Some(failure)
@@ -297,7 +300,7 @@ pub(crate) fn was_never_sent(status: &Status) -> bool {
     causes(status).any(|error| error.is::<tonic::ConnectError>())
 }
 
-/// Whether another token could change the answer.
+/// Whether another token could change the reply.
 pub(crate) fn is_credentials_error(status: &Status) -> bool {
     status.code() == Code::Unauthenticated || UntrustedServerError::find_in_error_chain(status).is_some()
 }

@@ -1,4 +1,7 @@
 //! The typed calls.
+//!
+//! One generic method sends any request, with the time limits from the table of calls. Named methods exist only for common calls, and for
+//! those that need checks or several messages. Retries are left to `call`.
 
 use crate::call::{CallLimits, Options, RetryingCaller};
 use crate::endpoint::Connection;
@@ -21,8 +24,8 @@ use tokio::time::Instant;
 
 /// Talks to a cluster. Cheap to clone; clones share connections and the leader's address.
 ///
-/// [`call`](Self::call) makes any call. The named methods are for common calls, and for those that need more than one message. They fail as it
-/// does.
+/// [`call`](Self::call) makes any call. The named methods are for common calls, and for those that need more than one message. They fail as
+/// it does.
 #[derive(Clone, Debug)]
 pub struct Client {
     pub(crate) caller: Arc<RetryingCaller>,
@@ -58,7 +61,7 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When the cluster refuses, or no node responds. The `.proto` files say what each call refuses.
+    /// When the cluster rejects the call, or no node responds. The `.proto` files say what each call rejects.
     pub async fn call<R: UnaryRpc>(&self, request: R) -> Result<R::Reply, ClientError> {
         self.call_within(self.limits(R::CALL), request).await
     }
@@ -69,7 +72,7 @@ impl Client {
         R::Reply::decode(reply).map_err(|error| self.caller.protocol_error(error.to_string()))
     }
 
-    /// The part of a call that is compiled only once.
+    /// Sends an encoded request. It is not generic, so the retry logic is compiled only once.
     async fn call_encoded(&self, limits: CallLimits, path: &'static str, request: Bytes) -> Result<Bytes, ClientError> {
         let send = |node: &Connection| node.stub().unary_encoded(path, tonic::Request::new(request.clone()));
         self.caller.call(limits, send).await
@@ -248,7 +251,7 @@ impl Client {
             if reply.ended || until.is_some_and(|until| Instant::now() >= until) {
                 return Ok(WaitOutcome { ended: reply.ended, task: reply.task, run: reply.run });
             }
-            // A node that answers early (it is stopping, or lost leadership) must not be asked in a tight loop.
+            // A node that replies early (it is stopping, or lost leadership) must not be asked in a tight loop.
             if began.elapsed() < poll / 2 {
                 tokio::time::sleep(self.caller.backoff(0).min(left)).await;
             }
@@ -275,7 +278,7 @@ impl Client {
         self.caller.call(self.limits(Call::Status), send).await
     }
 
-    /// Describes the cluster. A node without a quorum answers too, with what it knows.
+    /// Describes the cluster. A node without a quorum replies too, with what it knows.
     pub async fn status(&self) -> Result<v1::StatusReply, ClientError> {
         self.call(v1::StatusRequest {}).await
     }

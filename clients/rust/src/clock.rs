@@ -1,4 +1,7 @@
 //! The clocks that this crate reads, all of them here.
+//!
+//! Leases are measured in time since boot, which cannot be set and on Linux includes suspension. The wall clock is used only for
+//! timestamps.
 
 use sched_core::Timestamp;
 use std::fmt;
@@ -43,7 +46,7 @@ impl fmt::Debug for WorkerClock {
     }
 }
 
-/// Returns this machine's time: good enough for an expiry of minutes and for people.
+/// Returns this machine's wall clock time, which is accurate enough for display and for the expiry of request keys.
 pub(crate) fn wall_time() -> Timestamp {
     let since_epoch = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default();
     Timestamp::from_millis(i64::try_from(since_epoch.as_millis()).unwrap_or(i64::MAX))
@@ -53,12 +56,12 @@ pub(crate) fn wall_time() -> Timestamp {
 #[cfg(target_os = "linux")]
 fn time_since_boot() -> Duration {
     let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-    // Since boot: never negative, and nanoseconds are below a second.
+    // The conversions cannot fail: time since boot is never negative, and the nanoseconds are below a second.
     Duration::new(u64::try_from(now.tv_sec).unwrap_or(0), u32::try_from(now.tv_nsec).unwrap_or(0))
 }
 
-/// Returns the time since the first call. Whether it counts suspension is the system's choice; where it does not, a machine that slept may
-/// continue, for up to one lease, runs that another worker has got meanwhile.
+/// Returns the time since the first call. Some systems do not count suspension. After sleeping, such a machine may continue for up to one
+/// lease with runs that another worker has taken over.
 #[cfg(not(target_os = "linux"))]
 fn time_since_boot() -> Duration {
     static FIRST_CALL_INSTANT: std::sync::OnceLock<std::time::Instant> = std::sync::OnceLock::new();

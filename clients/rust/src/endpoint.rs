@@ -1,4 +1,7 @@
 //! The address of a node, and the connection to it.
+//!
+//! A connection verifies the cluster's certificate before it sends the token, and reconnects by itself. Which node to ask is decided in
+//! `targets`.
 
 use crate::error::ClientError;
 use sched_proto::rpc::Stub;
@@ -21,7 +24,7 @@ const ADDRESS_DEFAULT: &str = "127.0.0.1:7400";
 const ADDRESSES_MAX: usize = 64;
 /// A node that does not accept a connection within this time is passed over.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// A connection with calls in flight whose peer answers no ping within this time is given up.
+/// A connection with calls in flight whose peer responds to no ping within this time is given up.
 const KEEP_ALIVE: Duration = Duration::from_secs(5);
 /// Receive window: a page of tasks and a log chunk never wait for a window update.
 const RECEIVE_WINDOW_BYTES: u32 = 4 * 1024 * 1024;
@@ -91,7 +94,7 @@ pub(crate) struct Connection {
     bearer: BearerInterceptor,
 }
 
-/// Calls over a connection.
+/// A gRPC channel that adds the caller's token to each call.
 pub(crate) type Service = InterceptedService<Channel, BearerInterceptor>;
 
 impl Connection {

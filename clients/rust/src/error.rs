@@ -1,4 +1,7 @@
 //! Errors of calls.
+//!
+//! The variants tell a caller what is safe to do next: whether the request was never sent, was rejected by the cluster, or has an unknown
+//! outcome.
 
 use sched_core::Rejection;
 use sched_proto::v1::{Failure, FailureKind};
@@ -11,7 +14,7 @@ pub enum ClientError {
     /// An address cannot be used.
     #[error("endpoint {endpoint:?}: {problem}")]
     Endpoint {
-        /// As given.
+        /// The address as the caller gave it.
         endpoint: String,
         /// What is wrong with it, and what would be accepted.
         problem: String,
@@ -19,7 +22,7 @@ pub enum ClientError {
     /// There are no credentials, or they cannot be used.
     #[error("{0}")]
     Credentials(String),
-    /// Found before anything was sent.
+    /// The request is invalid, and was not sent.
     #[error(transparent)]
     Invalid(#[from] Rejection),
     /// A server does not belong to the cluster. It got no token and no call.
@@ -30,20 +33,20 @@ pub enum ClientError {
         /// The problem with its certificate, and advice.
         reason: UntrustedServerError,
     },
-    /// The cluster answered: no.
+    /// The cluster rejected the call.
     #[error("{}", rejection_message(.0))]
     Refused(Failure),
-    /// No node gave an answer in time.
+    /// No node gave a reply in time.
     #[error("{}", unreachable_message(.waited, .said, .outcome_unknown))]
     Unreachable {
         /// Time spent trying.
         waited: Duration,
-        /// The last answer of each node.
+        /// The last reply of each node.
         said: Vec<NodeError>,
         /// The call changes something and may have been carried out.
         outcome_unknown: bool,
     },
-    /// A node answered something that makes no sense.
+    /// A node sent something that makes no sense.
     #[error("{endpoint}: {problem}; is it a node of this release?")]
     Protocol {
         /// Its address.
@@ -54,7 +57,7 @@ pub enum ClientError {
 }
 
 impl ClientError {
-    /// Returns the kind of refusal, when the cluster refused.
+    /// Returns the kind of rejection, if the cluster rejected the call.
     pub fn refusal(&self) -> Option<FailureKind> {
         match self {
             ClientError::Refused(failure) => Some(failure.kind()),
@@ -67,7 +70,7 @@ impl ClientError {
         self.refusal() == Some(FailureKind::NotFound)
     }
 
-    /// Whether no node gave an answer.
+    /// Whether no node gave a reply.
     pub fn is_unreachable(&self) -> bool {
         matches!(self, ClientError::Unreachable { .. } | ClientError::Protocol { .. } | ClientError::Untrusted { .. })
     }
@@ -85,7 +88,7 @@ impl From<TrustError> for ClientError {
     }
 }
 
-/// Writes a refusal. Refusals for missing rights say what is missing, but few say what to do.
+/// Returns the message of a rejection. If rights are missing and the message has no advice, it adds who can grant them.
 fn rejection_message(failure: &Failure) -> String {
     let mut message = failure.message.clone();
     if failure.kind() == FailureKind::Denied && !message.contains([';', '`']) {
@@ -97,12 +100,12 @@ fn rejection_message(failure: &Failure) -> String {
     message
 }
 
-/// The last answer of one node.
+/// The last reply of one node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct NodeError {
     /// Its address.
     pub endpoint: String,
-    /// Its answer, or the error of the attempt.
+    /// Its reply, or the error of the attempt.
     pub what: String,
 }
 

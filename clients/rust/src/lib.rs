@@ -1,7 +1,7 @@
 //! The client: finds the leader, retries safely, typed calls.
 //!
-//! A [`Client`] is given the addresses of some nodes. It sends each call to the leader, which it learns from the answers, and tries the
-//! other nodes in turn while the leader does not answer. A call that changes something carries a request key that stays the same over all
+//! A [`Client`] is given the addresses of some nodes. It sends each call to the leader, which it learns from the replies, and tries the
+//! other nodes in turn while the leader does not reply. A call that changes something carries a request key that stays the same over all
 //! its retries, so that it is carried out at most once however often it is sent.
 //!
 //! ```no_run
@@ -21,8 +21,8 @@
 //!
 //! A [`Worker`] takes the runs of a queue and executes them in this process: see [`worker`].
 //!
-//! Every connection uses TLS. The client's token contains the fingerprint of its cluster, and is sent only to a server that has proved to belong
-//! to it. [`Credentials`] finds the token as `schedcli` does; [`Client::builder`] and [`Worker::credentials`] take one.
+//! Every connection uses TLS. The client's token contains the fingerprint of its cluster, and is sent only to a server that has proved to
+//! belong to it. [`Credentials`] finds the token as `schedcli` does; [`Client::builder`] and [`Worker::credentials`] take one.
 //!
 //! A call whose outcome stays unknown is reported as such ([`ClientError::Unreachable`]), never guessed. The key of such a call is lost
 //! with the client; a caller that must repeat it after a restart gives a key of its own ([`Submission::key`]).

@@ -1,4 +1,7 @@
 //! The output of a run as a stream that continues where it was when a connection breaks.
+//!
+//! The reader remembers the attempt and the offset of the next byte, and asks for them after reconnecting. So a change of leader repeats no
+//! output.
 
 use crate::call::{CallLimits, RetryingCaller};
 use crate::endpoint::Connection;
@@ -13,7 +16,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 use tonic::Streaming;
 
-/// Breaks in a row, without a byte between them, after which a stream gives up.
+/// Maximum number of consecutive reconnects without receiving any output.
 const RECONNECTS_MAX: u32 = 5;
 
 /// Selects the output to read.
@@ -38,7 +41,7 @@ impl LogsQuery {
     }
 }
 
-/// Pieces of output, in order. Ends after the first error.
+/// Chunks of output, in order. Ends after the first error.
 pub struct LogStream {
     chunks: BoxStream<'static, Result<v1::LogsChunk, ClientError>>,
 }
@@ -62,7 +65,7 @@ struct Reader {
     caller: Arc<RetryingCaller>,
     request: v1::LogsRequest,
     open: Option<Streaming<v1::LogsChunk>>,
-    /// In a row, without a byte between them.
+    /// Number of disconnects since the last chunk.
     breaks: u32,
     done: bool,
 }
@@ -116,13 +119,13 @@ impl Reader {
         self.caller.call(limits, send).await
     }
 
-    /// Reads one piece. Returns `None` when the stream has ended or broken; it must then be opened again unless `done`.
+    /// Reads one chunk. Returns `None` when the stream has ended or broken; it must then be opened again unless `done`.
     async fn read(&mut self, mut stream: Streaming<v1::LogsChunk>) -> Result<Option<v1::LogsChunk>, ClientError> {
         match stream.message().await {
             Ok(Some(chunk)) => {
                 self.breaks = 0;
                 self.done = chunk.end;
-                // From here on the position is known exactly: next comes the byte after this piece, of the same attempt.
+                // From here on the position is known exactly: next comes the byte after this chunk, of the same attempt.
                 self.request.attempt = chunk.attempt;
                 self.request.offset = chunk.offset + chunk.data.len() as u64;
                 self.request.tail = None;

@@ -1,4 +1,7 @@
 //! Arguments of calls.
+//!
+//! They use the types of `sched-core`, and are validated before anything is sent. This module also makes the request keys with which the
+//! cluster recognises a retry.
 
 use rand::Rng as _;
 use sched_core::ids::{RequestKey, TaskRef};
@@ -43,7 +46,7 @@ impl Submission {
         Self { spec, late_ok: false, key: None, starts_when_accepted: false, advise: false }
     }
 
-    /// Checks it and makes the message, with its request key.
+    /// Validates the submission, and returns its message with a request key.
     pub(crate) fn to_wire(&self) -> Result<v1::SubmitRequest, ClientError> {
         validate::validate_task_spec(&self.spec, &Policy::default())?;
         Ok(v1::SubmitRequest {
@@ -71,7 +74,7 @@ impl Submission {
 pub struct Update {
     /// Task to update.
     pub task: TaskRef,
-    /// Refused unless the task is at this generation: the one that its definition was read at.
+    /// Rejected unless the task is at this generation: the one that its definition was read at.
     pub generation: u64,
     /// The whole definition. The policies that it does not state stay as they are.
     pub spec: TaskSpec,
@@ -93,11 +96,11 @@ pub struct Page {
 /// Result of a wait.
 #[derive(Clone, PartialEq, Debug)]
 pub struct WaitOutcome {
-    /// False: the timeout passed first.
+    /// Whether the task or run ended before the timeout.
     pub ended: bool,
-    /// As it is now, when a task was waited for.
+    /// The current state of the task, if the caller waited for a task.
     pub task: Option<v1::Task>,
-    /// As it is now: the run waited for, or the newest run of the task.
+    /// The current state of the awaited run, or of the newest run of the awaited task.
     pub run: Option<v1::Run>,
 }
 

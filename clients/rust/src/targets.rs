@@ -1,4 +1,7 @@
-//! Order in which to ask nodes: the leader as far as it is known, then nodes that answered recently, then the rest.
+//! Order in which to ask nodes: the leader as far as it is known, then nodes that replied recently, then the rest.
+//!
+//! All calls of a client share this knowledge, so that not every call waits for a dead node. It comes only from the results of calls;
+//! nothing probes nodes in the background.
 
 use crate::endpoint::{Address, Connection};
 use crate::error::ClientError;
@@ -8,10 +11,10 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A node that could not be reached is asked last for this long. A leader's address that only the cluster can reach (a container's
-/// name, say) is left alone for as long, although every answer repeats it.
+/// How long an unreachable node is tried last. For that time, hints that name it as leader are ignored too: its address may work only
+/// inside the cluster, as a container's name does.
 const UNREACHABLE_NODE_PENALTY_DURATION: Duration = Duration::from_secs(10);
-/// Leaders' addresses remembered beside those that were given; a cluster has few nodes.
+/// Maximum number of leader addresses to remember, in addition to the configured addresses.
 const LEARNED_LEADERS_MAX: usize = 16;
 
 /// One node.
@@ -39,11 +42,12 @@ impl KnownNode {
         Ok(connection)
     }
 
-    /// Reads the token again after a connection was refused for it: its file may have changed. Returns whether there is another one to try.
+    /// Reads the token again after a connection was rejected for it: its file may have changed. Returns whether there is another one to
+    /// try.
     pub(crate) fn reload_token(&self, refused: &Arc<Connection>) -> bool {
         let mut current = self.connection.lock();
         if current.as_ref().is_none_or(|current| !Arc::ptr_eq(current, refused)) {
-            // Another call was faster.
+            // Another call has already replaced the connection.
             return true;
         }
         match Connection::new(&self.address, &self.credentials) {
@@ -55,7 +59,7 @@ impl KnownNode {
         }
     }
 
-    /// Notes that it could not be reached.
+    /// Records that the node could not be reached.
     pub(crate) fn mark_unreachable(&self) {
         *self.suspect_until.lock() = Some(Instant::now() + UNREACHABLE_NODE_PENALTY_DURATION);
     }
@@ -75,10 +79,10 @@ pub(crate) struct KnownNodes {
 
 #[derive(Debug, Default)]
 struct RoutingState {
-    /// Leaders' addresses that were not given.
+    /// Leaders that replies have named, and that are not among the configured addresses.
     learned: Vec<Arc<KnownNode>>,
     leader: Option<Arc<KnownNode>>,
-    /// Where in the given list to begin: the last that answered.
+    /// Index of the configured node to try first: the last one that replied.
     first: usize,
 }
 
@@ -110,7 +114,7 @@ impl KnownNodes {
                 order.push(target.clone());
             }
         }
-        // Stable: among equals the order above stays.
+        // Move unreachable nodes to the end. The sort is stable, so the order is otherwise kept.
         order.sort_by_key(|target| target.was_recently_unreachable());
         order
     }
@@ -135,7 +139,7 @@ impl KnownNodes {
         (!target.was_recently_unreachable()).then_some(target)
     }
 
-    /// Notes that a node answered.
+    /// Notes that a node replied.
     pub(crate) fn record_success(&self, target: &KnownNode) {
         *target.suspect_until.lock() = None;
         if let Some(at) = self.given.iter().position(|given| given.address == target.address) {
@@ -143,12 +147,12 @@ impl KnownNodes {
         }
     }
 
-    /// Notes that a node could not be reached or did not answer.
+    /// Notes that a node could not be reached or did not reply.
     pub(crate) fn record_unreachable(&self, target: &KnownNode) {
         self.record_disconnect(target, true);
     }
 
-    /// Notes that a connection broke. Only a node that cannot be reached is suspect: one that was restarted is back at once.
+    /// Records a broken connection. The node is tried last only if it is `unreachable`, because a restarted node is back at once.
     pub(crate) fn record_disconnect(&self, target: &KnownNode, unreachable: bool) {
         if unreachable {
             target.mark_unreachable();

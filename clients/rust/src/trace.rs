@@ -1,4 +1,6 @@
 //! The trace to which calls belong.
+//!
+//! The trace is a task-local value, so that no method needs a parameter for it. The client only passes it on, and records no spans.
 
 use sched_core::trace::TraceContext;
 use sched_proto::metadata::TRACEPARENT;

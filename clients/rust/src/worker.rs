@@ -91,7 +91,7 @@ const STOP_GRACE_PERIOD_DEFAULT: Duration = Duration::from_secs(5);
 /// Default time for handlers to finish when the worker leaves.
 const SHUTDOWN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 
-/// A remote worker to be. See the [module](self).
+/// Configures and runs a remote worker. See the [module](self).
 #[derive(Clone, Debug)]
 pub struct Worker {
     queues: BTreeSet<String>,
@@ -148,7 +148,7 @@ impl Worker {
         self
     }
 
-    /// Sets its name, which must be unique in the cluster: `schedcli runs` shows it. Without it, it is the queue and a random number.
+    /// Sets the worker's name, which must be unique in the cluster. The default is the name of a queue and a random number.
     #[must_use]
     pub fn name(mut self, name: impl Into<String>) -> Self {
         self.name = Some(name.into());
@@ -196,8 +196,8 @@ impl Worker {
     ///
     /// Unreachable nodes are not an error: the worker keeps looking for the leader.
     ///
-    /// Handlers must not block their thread: use `spawn_blocking`. In tokio, a blocked thread can hold up everything else in the runtime, also
-    /// the connection to the leader, unless the runtime was built with `enable_eager_driver_handoff`.
+    /// Handlers must not block their thread: use `spawn_blocking`. In tokio, a blocked thread can hold up everything else in the runtime,
+    /// also the connection to the leader, unless the runtime was built with `enable_eager_driver_handoff`.
     ///
     /// # Errors
     ///
@@ -211,8 +211,9 @@ impl Worker {
         self.run_until(pending(), handler).await
     }
 
-    /// Runs the worker until `leave` is ready. Then it accepts no new runs, gives its handlers the time of `timeout` to finish, and asks
-    /// the remaining ones to stop. Returns when the cluster has recorded their results, at most some seconds after patience and grace.
+    /// Runs the worker until `leave` is ready. Then it accepts no new runs, gives its handlers the shutdown timeout to finish, and asks the
+    /// remaining ones to stop. Returns when the cluster has recorded their results, at most some seconds after that timeout and the grace
+    /// period.
     ///
     /// # Errors
     ///
@@ -263,7 +264,7 @@ impl Worker {
         let first = self.queues.first().cloned().unwrap_or_default();
         let name = self.name.unwrap_or_else(|| {
             let mark: u64 = rand::random();
-            // The longest name of a queue leaves room for it.
+            // Shorten the queue's name, so that the random suffix fits into a worker's name.
             format!("{}-{mark:016x}", first.chars().take(48).collect::<String>())
         });
         validate::validate_name("worker", &name)?;

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 /// Where systems keep compiled zone data; the first that has some counts.
 const ZONEINFO_FOLDERS: [&str; 3] = ["/usr/share/zoneinfo", "/usr/lib/zoneinfo", "/etc/zoneinfo"];
-/// Longest version read.
+/// Maximum length of the version string of zone data.
 const VERSION_CHARS_MAX: usize = 16;
 
 /// A version of zone data, and where it is from: `2026f (embedded)`.
@@ -19,7 +19,7 @@ const VERSION_CHARS_MAX: usize = 16;
 pub struct ZoneData {
     /// A year and a letter, as IANA publishes it.
     pub version: String,
-    /// The system's own, not the embedded copy.
+    /// Whether the data comes from the system, and not from the embedded copy.
     pub is_system: bool,
 }
 

@@ -23,7 +23,7 @@ impl Time {
         Ok(instant.map_err(|problem| Rejection::invalid(field, problem))?.as_millis())
     }
 
-    /// The same for a field that may be absent.
+    /// Like [`Self::unix_ms`], for a field that may be absent.
     ///
     /// # Errors
     /// As for [`Self::unix_ms`].

@@ -1,4 +1,4 @@
-//! Answers to changes.
+//! Replies to changes.
 
 use sched_proto::show::State;
 use sched_proto::v1;

@@ -35,8 +35,8 @@ pub struct OccurrenceView {
     pub reason: String,
 }
 
-/// Returns the occurrences before an instant, the newest first. Outcomes stand in for runs and lines that are gone. Read them first, so
-/// that they stand in for no newer ones.
+/// Returns the occurrences before an instant, the newest first. `outcomes` fill in for runs and ledger lines that were deleted. The caller
+/// must read `outcomes` first, or a new run could be mistaken for a deleted one.
 pub fn list_occurrences_newest_first(
     runs: Vec<v1::Run>,
     lines: Vec<v1::LedgerLine>,
@@ -82,7 +82,7 @@ fn unlisted_parts(span: &v1::OutcomeSpan, is_range: bool, listed: &[OccurrenceVi
         let Some(open) = rest.filter(|open| first <= open.last && last >= open.first) else {
             continue;
         };
-        // A line about a miss does not show what a backfill has done since.
+        // A ledger line covers the span only if their outcomes agree: a backfill may have run a missed occurrence since.
         let is_shown = match view.run {
             Some(_) => !is_range,
             None => view.fact.replace("expired", "missed") == open.outcome.as_str(),

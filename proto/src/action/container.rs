@@ -48,7 +48,7 @@ pub(super) fn check(action: &mut ContainerAction) -> Result<(), Rejection> {
     check_container_limits(&action.limits.unwrap_or_default())
 }
 
-/// Checks the name of an image, as far as it can be wrong for every engine.
+/// Rejects image names that no container engine accepts.
 pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Rejection> {
     let is_image = is_name(name, b"._-/:@")
         && name.starts_with(|c: char| c.is_ascii_alphanumeric())
@@ -62,7 +62,7 @@ pub(super) fn check_image_name(field: &str, name: &str) -> Result<(), Rejection>
     Err(Rejection::invalid(field, problem))
 }
 
-/// An absolute path that leads where it seems to lead. Engines take a colon for the end of a path.
+/// Whether a path is absolute, and has no `..`, zero byte or colon. Container engines read a colon as the end of a path.
 fn is_safe_absolute_path(path: &str) -> bool {
     path.starts_with('/') && !path.contains(['\0', ':']) && !path.split('/').any(|part| part == "..")
 }

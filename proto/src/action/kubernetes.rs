@@ -46,12 +46,12 @@ pub(super) fn check(action: &mut KubernetesAction) -> Result<(), Rejection> {
             }
         }
     }
-    // Equal templates have equal bytes.
+    // Normalize the JSON, so that equal templates have equal bytes.
     action.job = job.to_string().into();
     Ok(())
 }
 
-/// Makes file modes such as `0400` numbers. `kubectl` reads them so, but in YAML 1.2 they are texts, which the API refuses.
+/// Converts file modes such as `0400` to numbers, as `kubectl` does. YAML 1.2 reads them as strings, which the Kubernetes API rejects.
 fn convert_octal_modes(value: &mut Value) {
     match value {
         Value::Array(list) => list.iter_mut().for_each(convert_octal_modes),
@@ -71,12 +71,12 @@ fn convert_octal_modes(value: &mut Value) {
 
 /// Calls `with` with the images of all containers of a Job.
 pub(super) fn with_images<T>(action: &KubernetesAction, with: impl FnOnce(&[&str]) -> T) -> T {
-    // Stored templates were checked.
+    // Parsing cannot fail, because the template was checked before it was stored.
     let job: Value = serde_json::from_slice(&action.job).unwrap_or_default();
     with(&list_images(&job).collect::<Vec<_>>())
 }
 
-/// Returns all images. One that is missing counts as empty, which no rule allows.
+/// Returns all images of a Job. A container without an image gives an empty name, which no list of images allows.
 fn list_images(job: &Value) -> impl Iterator<Item = &str> {
     let pod = &job["spec"]["template"]["spec"];
     let lists = CONTAINER_LIST_FIELDS.into_iter().flat_map(move |list| pod[list].as_array().into_iter().flatten());
@@ -141,7 +141,7 @@ mod tests {
         }
     }
 
-    /// The numbers are those that `kubectl` 1.20 makes of the texts.
+    /// The numbers are those that `kubectl` 1.20 makes of the strings.
     #[test]
     fn octal_file_modes_become_numbers() {
         let volumes = |default: Value, mode: Value| {

@@ -33,7 +33,7 @@ pub fn allow_list_from_wire(field: &str, list: Option<v1::AllowList>) -> Result<
     Ok(AllowList::from_names(names))
 }
 
-/// The only name of a list that allows all, in the fields in which an absent list means something else.
+/// A list with just this name allows everything. It is used in fields where an absent list has another meaning.
 pub const ANY_NAME: &str = "any";
 
 /// Reads a list in which [`ANY_NAME`] allows all. Returns `None` if it is absent.
@@ -256,7 +256,7 @@ pub fn audit_line_to_wire(log: AuditLogPart, number: u64, line: &AuditLine) -> v
     }
 }
 
-/// Returns the wire form of refused calls.
+/// Returns the wire form of rejected calls.
 pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedCalls {
     let (token, key_epoch) = match refusal.principal {
         Some(Principal::Token(id)) => (Some(id), None),
@@ -272,7 +272,7 @@ pub fn refusal_to_wire(refusal: &Refusal) -> v1::RefusedCalls {
     }
 }
 
-/// Reads refused calls. Returns `None` for a call that only a newer release knows.
+/// Reads rejected calls. Returns `None` for a call that only a newer release knows.
 pub fn refusal_from_wire(refused: &v1::RefusedCalls) -> Option<Refusal> {
     let key = refused.key_epoch.map(|epoch| Principal::Key { epoch });
     Some(Refusal {

@@ -1,4 +1,4 @@
-//! From the wire to `sched-core`. Input is untrusted: an invalid value is refused with the name of its field.
+//! From the wire to `sched-core`. Input is untrusted: an invalid value is rejected with the name of its field.
 
 use crate::v1;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
@@ -17,14 +17,14 @@ fn missing_field(field: &str, expected: &str) -> Rejection {
     Rejection::invalid(field, format!("is missing; expected {expected}"))
 }
 
-/// Returns the value of an enumeration, refusing numbers this release does not know.
+/// Returns the value of an enumeration, rejecting numbers this release does not know.
 fn decode_enum<E: TryFrom<i32>>(field: &str, number: i32) -> Result<E, Rejection> {
     E::try_from(number).map_err(|_| {
         Rejection::invalid(field, format!("{number} is not a value this release knows; it may be too old"))
     })
 }
 
-/// Returns an instant, refusing one outside the years 1 to 9999.
+/// Returns an instant, rejecting one outside the years 1 to 9999.
 pub fn instant(field: &str, unix_ms: i64) -> Result<Timestamp, Rejection> {
     let at = Timestamp::from_millis(unix_ms);
     if at.as_millis() == unix_ms {
@@ -134,8 +134,8 @@ pub fn calendar_name(namespace: String, name: String) -> Result<(String, String)
     Ok((namespace, name))
 }
 
-/// A schedule. An absent dtstart is the first whole second from `accepted_at` on: rules know nothing finer, and an earlier one
-/// would be a missed occurrence.
+/// Reads a schedule. An absent dtstart becomes `accepted_at`, rounded up to a whole second: rules have no finer unit, and rounding down
+/// would create a missed occurrence.
 ///
 /// # Errors
 ///
@@ -228,7 +228,7 @@ pub fn lost_run_outcome(number: i32) -> Result<LostRunOutcome, Rejection> {
     })
 }
 
-/// How a caller names a task.
+/// Converts a reference to a task, by id or by name.
 ///
 /// # Errors
 ///

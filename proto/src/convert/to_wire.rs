@@ -379,7 +379,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
         stale_reports: run.stale_reports,
         generation: run.generation,
         snoozes: run.snoozes,
-        // The leader adds it.
+        // Progress is not stored; the leader fills it in.
         progress: None,
         queue: run.queue.clone(),
         usual_ms: task.usual_ms,
@@ -393,7 +393,7 @@ pub fn run(run: &Run, task: &RunTaskInfo) -> v1::Run {
             lost: children.lost,
         }),
         skipped: run.is_skipped(),
-        // The node adds them.
+        // The node fills in the needed runs.
         needs: Vec::new(),
         last_line: match run.state {
             RunState::Failed => last_line(&run.output_tail),
@@ -482,7 +482,7 @@ pub fn spool_op(seq: u64, op: &SpoolOp, task_name: Option<&str>) -> v1::SpoolOp 
     }
 }
 
-/// How a caller names a task.
+/// Converts a reference to a task, by id or by name.
 pub fn task_ref(task: &TaskRef) -> v1::TaskRef {
     use v1::task_ref::By;
     let by = match task {

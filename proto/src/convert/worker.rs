@@ -75,13 +75,13 @@ pub struct Job {
     pub time_limit: Option<Duration>,
     /// Parameters of a manual trigger.
     pub params: Vec<(String, String)>,
-    /// Results of the runs that it follows or needs, by task name.
+    /// Results of the upstream runs, by task name.
     pub inputs: BTreeMap<String, Bytes>,
-    /// The run that it follows.
+    /// The upstream run that caused this run.
     pub follows: Option<RunId>,
-    /// Whether it may start again. An at-most-once attempt is never stopped for lack of contact.
+    /// Whether the run may be started again. An at-most-once attempt is never stopped for lack of contact.
     pub delivery: DeliveryGuarantee,
-    /// How long the cluster waits for it without contact.
+    /// How long the cluster waits for the attempt without contact to its worker.
     pub lease: Duration,
     /// Whether an earlier attempt may have started the action, which must not start again.
     pub only_follows: bool,
@@ -359,7 +359,7 @@ pub fn journal_position_from_wire(
 
 /// Returns the two halves of a journal id, the high one first.
 pub fn journal_id_to_wire(journal: u128) -> (u64, u64) {
-    // Both casts keep exactly the bits they are meant to keep.
+    // The casts truncate on purpose: each keeps one half.
     ((journal >> 64) as u64, journal as u64)
 }
 

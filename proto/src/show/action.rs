@@ -6,7 +6,7 @@ use sched_core::text::{mask_passwords, shortened_to};
 /// Longest text within a line.
 const PREVIEW_CHARS_MAX: usize = 60;
 
-/// Writes an action in one line, without the passwords of its addresses.
+/// Writes an action in one line, without the passwords of its URLs.
 pub fn format_action(action: &Action) -> String {
     match action {
         Action::Command(command) => format_command(&command.argv),

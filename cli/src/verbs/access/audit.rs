@@ -19,12 +19,12 @@ const WAIT_MS: u32 = 30_000;
 struct Reader {
     part: v1::AuditPart,
     from: u64,
-    /// Until the first lines were read.
+    /// Earliest time of the lines to read. Only the first request needs it.
     since: Option<i64>,
 }
 
 impl Reader {
-    /// Reads the next page; waits this long for its first line.
+    /// Reads the next page, and waits up to `wait_ms` for its first line.
     async fn read_page(
         &mut self,
         client: &Client,
@@ -66,15 +66,15 @@ pub(in crate::verbs) async fn audit(cluster: &CommandContext, args: &Audit) -> R
     let [mut changes, mut tasks] = parts.map(|part| Reader { part, from: 0, since });
     let has_limit = args.limit > 0 && !args.follow;
     let limit = if has_limit { args.limit as usize } else { usize::MAX };
-    // One more, to know whether there are more.
+    // Read one line beyond the limit, to learn whether there are more.
     let limit_each = limit.saturating_add(1);
     let mut lines = changes.read_lines(&cluster.client, limit_each).await?;
     lines.extend(tasks.read_lines(&cluster.client, limit_each).await?);
-    // Stable: lines of one part stay in their order.
+    // The sort is stable, so the lines of each part keep their order.
     lines.sort_by_key(|line| line.at_unix_ms);
     if args.follow {
         print_lines(cluster, lines)?;
-        // Until the command is stopped.
+        // Follow both parts until the user stops the command.
         try_join(follow(cluster, changes), follow(cluster, tasks)).await?;
         return Ok(());
     }

@@ -13,7 +13,7 @@ use sched_core::validate;
 use sched_trust::{ClusterLogin, Credentials, CredentialsError, Token};
 use std::path::Path;
 
-/// Longer than any token.
+/// Limit for reading a token; no valid token is this long.
 const TOKEN_BYTES_MAX: usize = 1024;
 /// The node on this machine.
 const DEFAULT_ENDPOINT: &str = "127.0.0.1:7400";
@@ -115,7 +115,7 @@ fn admin_token_request(name: String) -> v1::CreateTokenRequest {
     }
 }
 
-/// Exchanges a one-time token. Another one is used as it is.
+/// Exchanges a one-time token for a personal one. Any other token is returned unchanged.
 async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientError> {
     match client.log_in().await {
         Ok((token, record)) => {
@@ -127,7 +127,7 @@ async fn exchange_token(client: &Client, given: Token) -> Result<Token, ClientEr
     }
 }
 
-/// Prints the user's new identity. Commands use the namespace `default` unless they name another one, and not everybody has access to it.
+/// Returns a message with the user's name and role. If the user has no access to the namespace `default`, it says how to select another.
 fn welcome_message(record: &v1::AccessToken) -> String {
     let who = format!("logged in as {}, with the role {}", record.name, record.role);
     let names = record.namespaces.as_ref().map(|list| &list.names[..]).unwrap_or_default();

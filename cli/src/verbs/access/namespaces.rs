@@ -12,7 +12,7 @@ use sched_core::egress::EgressRule;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_proto::convert::access::{explicit_allow_list, rules_from_wire, rules_to_wire};
 
-/// How often the rules are read again because they changed in between.
+/// Maximum number of attempts when someone else changes the rules at the same time.
 const CONFLICT_RETRIES_MAX: usize = 5;
 
 pub(in crate::verbs) async fn run_namespace_command(
@@ -43,7 +43,7 @@ async fn set(cluster: &CommandContext, args: &SetNamespace) -> Result<(), CliErr
         let named = |name: &str| known.iter().find(|namespace| namespace.name == name);
         let own = named(&args.name);
         let generation = own.map_or(0, |own| own.generation);
-        // Until now, a namespace without rules has followed `default`. It begins with these.
+        // A namespace without rules of its own inherits those of `default`, so the change starts from them.
         let rules_of = |namespace: &v1::Namespace| namespace.rules.clone().unwrap_or_default();
         let old = match (own, named(DEFAULT_NAMESPACE)) {
             (Some(own), _) => rules_of(own),

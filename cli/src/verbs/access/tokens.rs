@@ -31,7 +31,7 @@ pub(in crate::verbs) async fn run_token_command(cluster: &CommandContext, verb: 
 async fn create(cluster: &CommandContext, args: &CreateToken) -> Result<(), CliError> {
     let request = build_create_request(cluster, args)?;
     let client = &cluster.client;
-    // First, so that no token is created and then not shown.
+    // Make these calls first: if they failed after the token was created, the user would never see the token.
     let (trust, nodes) = (client.call(v1::GetTrustRequest {}).await?, client.confirmed_status().await?.nodes);
     let mut token = client.create_token(request).await?;
     // While some nodes lack the newest key, only the fingerprint that this client knows fits all of them.
@@ -144,7 +144,7 @@ fn setup_command(cluster: &CommandContext, args: &CreateToken, nodes: &[v1::Node
     }
     let name = shell_quote(&args.name);
     let file = shell_quote(&format!("{}.token", args.name.replace('/', "-")));
-    // A variable, or the shell's own `echo`, so that no list of processes shows the token.
+    // The commands pass the token in a variable or through the shell's built-in `echo`, so that no process list shows it.
     let stored = format!("(umask 077 && echo {token} > {file})");
     match args.grant.role {
         RoleArg::Node => {

@@ -32,7 +32,7 @@ pub(in crate::verbs) async fn rotate_cluster_key(
         );
         return Ok(());
     }
-    // Before anything that can fail: without the new fingerprint, no user gets in.
+    // Print the new fingerprint before any step that can fail, because nobody can connect without it.
     output::print_message(&format!(
         "every client needs the new fingerprint: SCHED_TRUST={newest}. Copies of the old key are invalid: replace the file of \
          --cluster-key-file, the key of your user, a Kubernetes Secret"

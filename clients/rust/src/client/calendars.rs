@@ -18,7 +18,8 @@ impl Client {
     ///
     /// # Errors
     ///
-    /// When the calendar is not acceptable, its source cannot be read, it is at another generation, there are too many, or no node responds.
+    /// When the calendar is not acceptable, its source cannot be read, it is at another generation, there are too many, or no node
+    /// responds.
     pub async fn set_calendar(
         &self,
         namespace: &str,

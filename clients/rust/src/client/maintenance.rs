@@ -12,7 +12,7 @@ use tokio::time::Instant;
 use tonic::Status;
 
 impl Client {
-    /// Makes a backup, and returns the pieces of its file in order. The last one has the length of the file; without it, the file is not
+    /// Makes a backup, and returns the chunks of its file in order. The last one has the length of the file; without it, the file is not
     /// complete.
     ///
     /// # Errors

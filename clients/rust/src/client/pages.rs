@@ -17,8 +17,8 @@ const ACTION_TIMEOUT: Duration = Duration::from_secs(60);
 impl Client {
     /// Sends a request to a node, with the caller's token, and returns the response as it comes. The address is a path with its query.
     ///
-    /// The next node is asked while one does not answer. So a request may arrive twice, and must then take effect only once, as forms of
-    /// the dashboard do.
+    /// The next node is asked while one does not reply. So a request may arrive twice, and must then take effect only once, as forms of the
+    /// dashboard do.
     ///
     /// # Errors
     ///
@@ -37,7 +37,7 @@ impl Client {
                 let sent = service.oneshot(to_node_request(request));
                 let what = match timeout(attempt_timeout, sent).await {
                     Ok(Ok(response)) => return Ok(response.map(Body::new)),
-                    // The error itself only says that the connection failed.
+                    // Prefer the error's source, because the error itself only says that the connection failed.
                     Ok(Err(error)) => error.source().map_or_else(|| error.to_string(), ToString::to_string),
                     Err(_) => "no answer".to_owned(),
                 };
@@ -62,7 +62,7 @@ fn to_node_request(request: &Request<Bytes>) -> Request<Body> {
     *copy.version_mut() = Version::HTTP_2;
     *copy.method_mut() = request.method().clone();
     *copy.headers_mut() = request.headers().clone();
-    // The connection adds the rest.
+    // Send only path and query; the connection adds scheme and host.
     *copy.uri_mut() = request.uri().path_and_query().cloned().map(Uri::from).unwrap_or_default();
     copy
 }

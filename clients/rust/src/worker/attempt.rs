@@ -22,24 +22,24 @@ pub(super) type Handler = Arc<dyn Fn(Job) -> BoxFuture<'static, HandlerResult> +
 /// How long a handler may take.
 #[derive(Clone, Copy, Default, Debug)]
 pub(super) struct HandlerTimeLimits {
-    /// In all.
+    /// Time limit of the whole attempt.
     pub(super) time: Option<Duration>,
     /// Time without a progress report.
     pub(super) progress: Option<Duration>,
-    /// Time to end after it is asked to stop.
+    /// Time that the handler gets to end after it is asked to stop.
     pub(super) grace: Duration,
 }
 
-/// Runs an attempt to its end. Dropping the future drops the handler's.
+/// Runs an attempt to its end. Dropping this future also drops the handler.
 pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limits: HandlerTimeLimits) -> RunResult {
     let started_at = clock::wall_time();
     let output = job.output.clone();
     let (run, token) = (job.run_id(), job.token());
-    // A task of its own: one that blocks its thread does not hide that its time is over.
+    // Spawn the handler as a separate task, so that its time limit is noticed even if it blocks its thread.
     let mut work = JoinSet::new();
     work.spawn(async move { handler(job).await });
     let mut ended = tokio::select! {
-        // First: one that is done is not dropped.
+        // Poll the handler first, so that a finished handler is never aborted.
         biased;
         ended = work.join_next() => ended,
         () = wait_until_overdue(&stopper, &output, limits) => None,
@@ -48,7 +48,7 @@ pub(super) async fn run(handler: Handler, job: Job, stopper: StopRequester, limi
     if ended.is_none() {
         work.abort_all();
         match timeout(HANDLER_ABORT_TIMEOUT, work.join_next()).await {
-            // It may have ended while it was dropped.
+            // The handler may have finished just before the abort.
             Ok(late) => ended = late,
             Err(_) => {
                 tracing::warn!(%run, attempt = %token, "a handler blocks its thread: its attempt is over, it is not");
@@ -87,7 +87,7 @@ async fn wait_until_overdue(stopper: &StopRequester, output: &AttemptOutput, lim
         () = signal.wait_for_urgency(StopUrgency::Terminate) => {}
         cause = wait_for_limit(output, limits) => stopper.escalate(StopUrgency::Terminate, cause),
     }
-    // Whichever comes first.
+    // Wait for the end of the grace period or a kill request, whichever comes first.
     let _ = timeout(limits.grace, signal.wait_for_urgency(StopUrgency::Kill)).await;
 }
 
@@ -112,7 +112,7 @@ async fn wait_for_limit(output: &AttemptOutput, limits: HandlerTimeLimits) -> St
     }
 }
 
-/// Combines the handler's answer with the cause of the stop request.
+/// Combines the handler's result with the cause of the stop request.
 fn decide_verdict(returned: Option<HandlerResult>, cause: Option<StopCause>, left_behind: bool) -> (Verdict, Vec<u8>) {
     let verdict = match returned {
         Some(HandlerResult::Done(result)) => return (Verdict::Success, storable_result(result)),
@@ -147,7 +147,7 @@ mod tests {
     fn verdict_depends_on_handler_result_and_stop_cause() {
         let failure = |reason: &str| Verdict::Failure { reason: reason.into() };
         let limit = StopCause::TimeLimit(Duration::from_millis(5));
-        // answer, cause -> verdict
+        // result, cause -> verdict
         let rows = [
             (Some(HandlerResult::done()), None, Verdict::Success),
             // It finished although it was asked to stop.

@@ -1,4 +1,4 @@
-//! Connects an engine to the leader, the clock, and a host that carries out its orders. All workers are driven by this.
+//! Connects an engine to the leader, the clock, and a host that carries out its commands. All workers are driven by this.
 
 use super::link::{Connection, Dialer, OpenLeaderStream};
 use crate::clock::WorkerClock;
@@ -13,9 +13,9 @@ use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
-/// Events of the host that are handled before the next message is sent.
+/// Maximum number of host events to handle before the next message is sent.
 const BATCHED_EVENTS_MAX: usize = 1024;
-/// Longest sleep. Timers stand still while the machine is suspended; the engine's clock does not.
+/// Longest sleep between two ticks. Timers stop while the machine is suspended, so a long sleep could miss a deadline of the engine.
 const SLEEP_MAX: Duration = Duration::from_millis(500);
 /// Time for the leader to end the stream after a worker's last message.
 const STREAM_CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -26,13 +26,13 @@ const OUTPUT_BYTES_PER_MESSAGE: usize = 1024 * 1024;
 
 /// The worker's own machine: its journal, and its runs.
 pub trait WorkerHost: Send {
-    /// Carries out an order. Those that concern the stream do not arrive here.
+    /// Executes a command of the engine. The driver handles the commands about the stream itself.
     fn execute_command(&mut self, order: EngineCommand);
 
     /// Waits for the next event. Must be cancel-safe.
     fn next_event(&mut self) -> impl Future<Output = Event> + Send;
 
-    /// Reads a piece of output.
+    /// Reads a chunk of output.
     fn read_output(&self, request: pb::OutputRequest) -> BoxFuture<'static, pb::OutputChunk>;
 
     /// Returns the progress to be reported now.
@@ -45,7 +45,7 @@ pub trait WorkerHost: Send {
         String::new()
     }
 
-    /// Sees the engine after each step.
+    /// Lets the host inspect the engine after each step.
     fn observe_engine(&mut self, _engine: &Engine) {}
 }
 
@@ -61,7 +61,7 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
         };
         engine.handle(event, clock.time_since_boot());
         execute_commands(&mut engine, dial, host, &mut stream, &mut output);
-        // Events that follow at once belong together, and reports share a message.
+        // Handle all events that are ready now, so that their reports share one message.
         let mut gathered = 0;
         while gathered < BATCHED_EVENTS_MAX
             && let Some(event) = host.next_event().now_or_never()
@@ -70,7 +70,7 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
             execute_commands(&mut engine, dial, host, &mut stream, &mut output);
             gathered += 1;
         }
-        // Unless the stream has ended meanwhile.
+        // Serve the requests for output, unless the stream has ended meanwhile.
         for request in requests.into_iter().filter(|_| stream.sender().is_some()) {
             output.read(host, request);
         }
@@ -93,7 +93,7 @@ pub async fn run_worker_loop(mut engine: Engine, clock: &WorkerClock, dial: &dyn
         };
     }
     if let (Some(farewell), Stream::Open(link)) = (engine.final_shutdown_message(), stream) {
-        // The lease ends the session otherwise.
+        // A timeout is harmless: the session then ends when its lease expires.
         let _ = timeout(STREAM_CLOSE_TIMEOUT, send_final_message(farewell, link)).await;
     }
 }
@@ -134,7 +134,7 @@ fn send_pending_messages(
     while engine.is_stream_open() {
         let permit = match tx.try_reserve() {
             Ok(permit) => permit,
-            // A closed queue shows on the other side of the stream.
+            // A closed queue needs no handling here: the receiving half reports the end of the stream.
             Err(e) => return matches!(e, mpsc::error::TrySendError::Full(())),
         };
         let mut message = engine.next_message(clock.time_since_boot()).unwrap_or_default();
@@ -174,7 +174,7 @@ impl PendingOutput {
         self.chunks.push_back(output_error_chunk(&request, pb::OutputStatus::Busy, reason));
     }
 
-    /// Returns the pieces for the next message.
+    /// Returns the chunks for the next message.
     fn take(&mut self) -> Vec<pb::OutputChunk> {
         let (mut taken, mut bytes) = (Vec::new(), 0);
         while bytes < OUTPUT_BYTES_PER_MESSAGE
@@ -187,7 +187,7 @@ impl PendingOutput {
     }
 }
 
-/// Returns the answer to a request for output that does not exist.
+/// Returns the reply to a request for output that does not exist.
 pub fn output_error_chunk(request: &pb::OutputRequest, status: pb::OutputStatus, reason: String) -> pb::OutputChunk {
     pb::OutputChunk {
         request: request.request,

@@ -32,7 +32,7 @@ struct StartedAttempt {
     output: Arc<AttemptOutput>,
 }
 
-/// See the module.
+/// Runs the handlers of a remote worker, and keeps its journal and their output in memory.
 pub(super) struct HandlerHost {
     handler: Handler,
     queues: BTreeSet<String>,
@@ -145,7 +145,7 @@ impl WorkerHost for HandlerHost {
                     running.stopper.escalate(urgency, cause);
                 }
             }
-            // The next leader has not heard of any progress.
+            // The new stream may lead to a new leader, so send the progress of all attempts again.
             EngineCommand::Opened => self.running.keys().for_each(|token| self.pending_progress.insert(*token)),
             EngineCommand::Dial(_) | EngineCommand::Hello(_) | EngineCommand::HangUp => {}
         }

@@ -21,7 +21,7 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 
 /// Longest wait of a reader for more output.
 const READ_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Largest piece of output.
+/// Largest chunk of output.
 const CHUNK_BYTES_MAX: usize = 256 * 1024;
 
 /// One attempt of a run, as its handler sees it. Clones are the same attempt.
@@ -32,7 +32,7 @@ pub struct Job {
     pub(super) output: Arc<AttemptOutput>,
 }
 
-/// Data that does not change while it runs.
+/// The data of an attempt that does not change while it runs.
 #[derive(Debug)]
 pub(super) struct JobInfo {
     pub(super) job: sched_proto::convert::worker::Job,
@@ -41,7 +41,7 @@ pub(super) struct JobInfo {
 }
 
 impl Job {
-    /// Returns the queue it came from.
+    /// Returns the queue that the job came from.
     pub fn queue(&self) -> &str {
         &self.info.action.queue
     }
@@ -74,7 +74,7 @@ impl Job {
     }
 
     /// Returns the attempt's token. Tokens of later attempts, of whatever run, are greater: a system that keeps the greatest token it has
-    /// seen can refuse requests of attempts that were given up.
+    /// seen can reject requests of attempts that were given up.
     pub fn token(&self) -> AttemptToken {
         self.info.job.token
     }
@@ -99,28 +99,29 @@ impl Job {
         self.info.deadline
     }
 
-    /// Returns the longest time without [`progress`](Self::report_progress), if the task sets one. After it, the handler is asked to stop, and
-    /// dropped after the worker's grace. Log lines do not count as progress.
+    /// Returns the longest time without [`progress`](Self::report_progress), if the task sets one. After it, the handler is asked to stop,
+    /// and dropped after the worker's grace. Log lines do not count as progress.
     pub fn progress_timeout(&self) -> Option<Duration> {
         self.info.action.progress_timeout_ms.map(Duration::from_millis)
     }
 
-    /// Returns the parameters of a manual trigger, or of the run that it follows.
+    /// Returns the parameters of a manual trigger, or those of the upstream run.
     pub fn params(&self) -> &[(String, String)] {
         &self.info.job.params
     }
 
-    /// Returns the results of the runs that it follows or needs, by task name.
+    /// Returns the results of the upstream runs, by task name.
     pub fn inputs(&self) -> &BTreeMap<String, Bytes> {
         &self.info.job.inputs
     }
 
-    /// Returns the run that it follows, if its task runs after each run of others.
+    /// Returns the upstream run that caused this run, if the task has `after_each`.
     pub fn follows(&self) -> Option<RunId> {
         self.info.job.follows
     }
 
-    /// Returns the trace to which the attempt belongs. Its text is the value of the header `traceparent`, for the handler's own spans and calls.
+    /// Returns the trace to which the attempt belongs. Its text is the value of the header `traceparent`, for the handler's own spans and
+    /// calls.
     pub fn trace(&self) -> Option<TraceContext> {
         self.info.job.trace
     }
@@ -137,7 +138,7 @@ impl Job {
         self.output.log(line.as_ref());
     }
 
-    /// Whether it shall stop.
+    /// Whether the handler has been asked to stop.
     pub fn is_stopped(&self) -> bool {
         self.stop.urgency() > StopUrgency::None
     }
@@ -148,7 +149,7 @@ impl Job {
     pub async fn wait_for_stop_request(&self) -> StopCause {
         let mut stop = self.stop.clone();
         stop.wait_for_urgency(StopUrgency::Terminate).await;
-        // Set with the urgency.
+        // The cause is set together with the urgency, so the fallback is never used.
         stop.cause().unwrap_or(StopCause::Cancelled)
     }
 }
@@ -164,9 +165,9 @@ pub enum HandlerResult {
     GiveUp(String),
     /// Snooze: run again after a delay, without using up a try.
     Snooze {
-        /// How long.
+        /// Delay before the next attempt.
         delay: Duration,
-        /// For people.
+        /// Explanation that is shown with the run.
         reason: String,
     },
 }
@@ -194,7 +195,7 @@ impl HandlerResult {
 
 /// Return types of a handler: nothing, an [`HandlerResult`], or a `Result` of either, whose error fails the attempt.
 pub trait IntoHandlerResult {
-    /// Returns the answer.
+    /// Converts the handler's return value.
     fn into_handler_result(self) -> HandlerResult;
 }
 
@@ -233,7 +234,7 @@ impl PendingProgress {
         self.any.notify_one();
     }
 
-    /// Waits until there are any, and until this time. Cancel-safe.
+    /// Waits until some attempt has unsent progress and `until` has passed. Cancel-safe.
     pub(super) async fn wait(&self, until: Instant) {
         while self.tokens.lock().is_empty() {
             self.any.notified().await;
@@ -241,7 +242,7 @@ impl PendingProgress {
         sleep_until(until).await;
     }
 
-    /// Takes them.
+    /// Removes and returns the attempts with unsent progress.
     pub(super) fn take(&self) -> BTreeSet<AttemptToken> {
         std::mem::take(&mut *self.tokens.lock())
     }
@@ -253,7 +254,7 @@ pub(super) struct AttemptOutput {
     token: AttemptToken,
     pending_progress: Arc<PendingProgress>,
     inner: Mutex<AttemptOutputState>,
-    /// The output has grown or ended.
+    /// Notified when the output has grown or ended.
     written: Notify,
 }
 
@@ -322,7 +323,7 @@ impl AttemptOutput {
         tail
     }
 
-    /// Reads a piece of output. At the end of the current output, waits for more, as long as the reader wants.
+    /// Reads a chunk of output. At the end of the current output, waits for more, as long as the reader wants.
     pub(super) async fn read(self: Arc<Self>, request: pb::OutputRequest, attempt_number: u32) -> pb::OutputChunk {
         let until = Instant::now() + Duration::from_millis(request.wait_ms.into()).min(READ_WAIT_MAX);
         let limit = match usize::try_from(request.limit).unwrap_or(usize::MAX) {
@@ -331,7 +332,7 @@ impl AttemptOutput {
         };
         let mut written = pin!(self.written.notified());
         loop {
-            // Before looking, so that nothing is missed.
+            // Register for the notification before reading, so that no write in between is missed.
             written.as_mut().enable();
             let chunk = self.inner.lock().output.read(request.offset, limit);
             if !chunk.data.is_empty() || chunk.end || timeout_at(until, written.as_mut()).await.is_err() {

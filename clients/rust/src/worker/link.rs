@@ -26,15 +26,15 @@ use tonic::{Code, Request};
 
 /// Timeout for connecting, name resolution included.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for a leader that a node has named. It is short, because there is another way.
+/// Timeout for connecting to a leader that a node has named. It is short, because that node can relay the stream instead.
 const LEADER_HINT_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time for which a named leader that did not answer is not dialled again.
+/// Time for which a named leader that did not reply is not dialled again.
 const UNREACHABLE_LEADER_BACKOFF: Duration = Duration::from_secs(300);
 /// Addresses that are remembered; a cluster has few nodes.
 const ADDRESSES_MAX: usize = 64;
 /// Timeout for the leader to accept the stream.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
-/// A peer that answers no ping for this long is gone.
+/// Interval and timeout of the HTTP/2 pings that detect a dead peer.
 const KEEPALIVE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(4));
 /// Largest batch from a leader: many runs of 64 KiB each.
 const MESSAGE_BYTES_MAX: usize = 16 * 1024 * 1024;
@@ -70,13 +70,13 @@ pub struct GrpcDialer {
     known: Arc<Mutex<DialState>>,
 }
 
-/// What earlier streams have shown.
+/// What the dialler remembers from earlier connections.
 #[derive(Default, Debug)]
 struct DialState {
     /// The leader that the last redirect named, and the address from which it came. It stays until that address fails, because a worker
     /// whose stream breaks dials the same leader first.
     hint: Option<(String, String)>,
-    /// Named leaders that did not answer, and until when they are left alone.
+    /// Named leaders that did not reply, and until when they are left alone.
     silent: BTreeMap<String, Instant>,
     /// The last failure of each address since the last session.
     failures: BTreeMap<String, String>,
@@ -118,7 +118,7 @@ impl GrpcDialer {
             if let Ok(connected) = self.connect(address.clone(), LEADER_HINT_CONNECT_TIMEOUT).await {
                 return Ok(connected);
             }
-            // An address that fails at once costs nothing, and may be that of a leader that has just died.
+            // Remember only leaders that time out. A quick failure is cheap to repeat, and may only mean that the leader has just died.
             let silent = &mut self.known.lock().silent;
             if began.elapsed() >= LEADER_HINT_CONNECT_TIMEOUT && silent.len() < ADDRESSES_MAX {
                 silent.insert(address.clone(), began + UNREACHABLE_LEADER_BACKOFF);
@@ -191,7 +191,7 @@ impl Connection for GrpcConnection {
         let GrpcConnection { service, dialler, address, is_relayed } = *self;
         async move {
             let (tx, rx) = mpsc::channel(SEND_QUEUE_CAPACITY);
-            // Cannot be full or closed: it is new. Before the call, as the leader may want it before it answers.
+            // Queue Hello before the call, because the leader may wait for it before it replies. The new channel cannot be full or closed.
             tx.try_send(hello).map_err(|e| e.to_string())?;
             let mut request = Request::new(ReceiverStream::new(rx));
             if is_relayed {
@@ -213,7 +213,7 @@ impl Connection for GrpcConnection {
                 Ok(Err(status)) => (NO_CONNECTION_MESSAGE, describe_status(&status)),
                 Err(_) => (NO_CONNECTION_MESSAGE, format!("the stream was not accepted within {OPEN_TIMEOUT:?}")),
             };
-            // The node may pass on too many streams already, so the leader gets another try.
+            // The relaying node may be overloaded, so allow direct connections to the leader again.
             if is_relayed {
                 dialler.known.lock().silent.clear();
             }

@@ -1,4 +1,4 @@
-//! The journal of workers that have no files: another process is another worker, so that memory is enough.
+//! The journal of workers that have no files. Memory is enough, because a restarted process counts as a new worker.
 
 use sched_engine::{AwaitedRecord, Event, JournalInfo, Record};
 
@@ -6,7 +6,7 @@ use sched_engine::{AwaitedRecord, Event, JournalInfo, Record};
 #[derive(Debug)]
 pub struct MemoryJournal {
     journal: JournalInfo,
-    /// Records that count as written, and are to be answered.
+    /// Records whose write has not been confirmed to the engine yet.
     written: Vec<AwaitedRecord>,
     is_renewed: bool,
 }
@@ -42,7 +42,7 @@ impl MemoryJournal {
         *self = Self { is_renewed: true, ..Self::new() };
     }
 
-    /// Returns the answer to the pending requests.
+    /// Returns the event that confirms the pending writes or a renewal to the engine.
     pub fn take_event(&mut self) -> Option<Event> {
         if std::mem::take(&mut self.is_renewed) {
             return Some(Event::Renewed(self.journal()));

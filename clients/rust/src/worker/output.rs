@@ -16,23 +16,23 @@ pub(super) struct OutputBuffer {
     ended: bool,
 }
 
-/// A piece of output.
+/// A chunk of output.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct OutputSlice {
     pub(super) offset: u64,
     pub(super) data: Bytes,
     pub(super) next_offset: u64,
-    /// Nothing follows.
+    /// Marks the end of the output.
     pub(super) end: bool,
 }
 
 impl OutputBuffer {
-    /// Adds a line, and its end.
+    /// Appends a line and a newline.
     pub(super) fn push_line(&mut self, line: &str) {
         let end = line.floor_char_boundary(LINE_BYTES_MAX);
         self.kept.extend_from_slice(line[..end].trim_end().as_bytes());
         self.kept.push(b'\n');
-        // Half is dropped at once, so that a line costs a move of it only rarely.
+        // Drop half of the buffer at once, so that the remaining bytes rarely have to be moved.
         if self.kept.len() > KEPT_BYTES_MAX {
             let over = self.kept.len() - KEPT_BYTES_MAX / 2;
             self.kept.drain(..over);
@@ -40,7 +40,7 @@ impl OutputBuffer {
         }
     }
 
-    /// Nothing follows.
+    /// Marks the end of the output.
     pub(super) fn end(&mut self) {
         self.ended = true;
     }
@@ -54,7 +54,7 @@ impl OutputBuffer {
     pub(super) fn read(&self, offset: u64, limit: usize) -> OutputSlice {
         let written = self.dropped + self.kept.len() as u64;
         let offset = offset.clamp(self.dropped, written);
-        // Within the kept bytes, so it fits.
+        // The offset lies within the buffer, so the cast cannot overflow.
         let from = (offset - self.dropped) as usize;
         let to = self.kept.len().min(from.saturating_add(limit));
         OutputSlice {

@@ -11,17 +11,17 @@ struct StopRequest {
     cause: Option<StopCause>,
 }
 
-/// The end that gives the order. Clones give it to the same attempt.
+/// The sending half of a stop signal. Clones stop the same attempt.
 #[derive(Clone, Default, Debug)]
 pub struct StopRequester(watch::Sender<StopRequest>);
 
 impl StopRequester {
-    /// Returns a stopper whose attempt continues.
+    /// Returns a requester that has not asked for a stop yet.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// Returns the end that obeys.
+    /// Returns the receiving half, for the attempt.
     pub fn signal(&self) -> StopSignal {
         StopSignal(self.0.subscribe())
     }
@@ -44,12 +44,12 @@ impl StopRequester {
     }
 }
 
-/// The end that obeys.
+/// The receiving half of a stop signal, which the attempt watches.
 #[derive(Clone, Debug)]
 pub struct StopSignal(watch::Receiver<StopRequest>);
 
 impl StopSignal {
-    /// Returns how urgent it is now.
+    /// Returns the current urgency of the stop request.
     pub fn urgency(&self) -> StopUrgency {
         self.0.borrow().urgency
     }
@@ -59,7 +59,7 @@ impl StopSignal {
         self.0.borrow().cause
     }
 
-    /// Waits until it is more urgent than this. Cancel-safe.
+    /// Waits for a stop request above this urgency. Cancel-safe.
     pub async fn wait_for_urgency_above(&mut self, urgency: StopUrgency) {
         match urgency {
             StopUrgency::None => self.wait_for_urgency(StopUrgency::Terminate).await,
@@ -68,10 +68,10 @@ impl StopSignal {
         }
     }
 
-    /// Waits until it is at least this urgent. Cancel-safe.
+    /// Waits for a stop request of at least this urgency. Cancel-safe.
     pub async fn wait_for_urgency(&mut self, urgency: StopUrgency) {
         if self.0.wait_for(|order| order.urgency >= urgency).await.is_err() {
-            // All senders of the order are gone.
+            // All requesters are dropped, so no stop request can come any more.
             pending::<()>().await;
         }
     }

@@ -1,4 +1,4 @@
-//! Answers to commands that were carried out.
+//! Replies to commands that were carried out.
 
 use super::{next_run, run_id, task_state};
 use crate::v1;
@@ -6,7 +6,7 @@ use sched_core::command::Reply;
 use sched_core::config::{Config, setting_keys};
 use sched_core::{RunId, Timestamp};
 
-/// The reply to a command on a task; nothing when the command was another.
+/// The reply to a command on a task; `None` for any other kind of reply.
 pub fn task_reply(reply: &Reply) -> Option<v1::TaskReply> {
     match reply {
         Reply::Task { id, name, state, next, dependents, .. } => Some(v1::TaskReply {
@@ -33,7 +33,7 @@ pub fn config(config: &Config) -> v1::ConfigReply {
     v1::ConfigReply { settings: setting_keys().map(setting).collect() }
 }
 
-/// The reply to a change of settings; nothing when the command was another.
+/// The reply to a change of settings; `None` for any other kind of reply.
 pub fn config_reply(reply: &Reply) -> Option<v1::ConfigReply> {
     match reply {
         Reply::Config(all) => Some(config(all)),
@@ -41,7 +41,7 @@ pub fn config_reply(reply: &Reply) -> Option<v1::ConfigReply> {
     }
 }
 
-/// The reply to a backfill; nothing when the command was another.
+/// The reply to a backfill; `None` for any other kind of reply.
 pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
     let backfilled = |&(run, at): &(RunId, Timestamp)| v1::BackfilledRun {
         run: Some(run_id(run)),
@@ -56,7 +56,7 @@ pub fn backfill_reply(reply: &Reply) -> Option<v1::BackfillReply> {
     }
 }
 
-/// The reply to setting a calendar; nothing when the command was another.
+/// The reply to setting a calendar; `None` for any other kind of reply.
 pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
     match reply {
         Reply::Calendar { generation } => {
@@ -66,7 +66,7 @@ pub fn set_calendar_reply(reply: &Reply) -> Option<v1::SetCalendarReply> {
     }
 }
 
-/// The reply to a command on a run; nothing when the command was another.
+/// The reply to a command on a run; `None` for any other kind of reply.
 pub fn run_reply(reply: &Reply) -> Option<v1::RunReply> {
     match reply {
         Reply::Run { run, task } => Some(v1::RunReply { run: run.map(run_id), task: task.0, warnings: Vec::new() }),
