@@ -14,8 +14,8 @@ pub(crate) mod store;
 pub(crate) mod task;
 
 use crate::auth::Caller;
-use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex, offload};
-use crate::{reporter, state, status};
+use crate::shared::{SharedNodeState, offload};
+use crate::{reporter, status};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use sched_core::Timestamp;
@@ -95,14 +95,13 @@ pub(crate) async fn open_backup_stream(
     call: Request<BackupRequest>,
     passed_on: bool,
 ) -> Result<ChunkStream, Status> {
-    let leads = shared.replica.watch_role().borrow().leading;
-    let (metadata, extensions, message) = call.into_parts();
-    if leads && !passed_on {
-        let call = Request::from_parts(metadata, extensions, message.clone());
-        if let Some(pieces) = request_from_follower(shared, call).await {
-            return Ok(pieces);
-        }
+    if shared.is_leading()
+        && !passed_on
+        && let Some(pieces) = request_from_follower(shared, &call).await
+    {
+        return Ok(pieces);
     }
+    let message = call.into_inner();
     let shared = shared.clone();
     // The answer begins at once, and the copy comes when it is ready.
     let copy = stream::once(async move {
@@ -113,19 +112,19 @@ pub(crate) async fn open_backup_stream(
 }
 
 /// Asks the members that are up to date, one after the other.
-async fn request_from_follower(shared: &SharedNodeState, call: Request<BackupRequest>) -> Option<ChunkStream> {
+async fn request_from_follower(shared: &SharedNodeState, call: &Request<BackupRequest>) -> Option<ChunkStream> {
     let this = shared.replica.node();
     let is_fit = |member: &Member| {
         let is_near = member.lag_entries.is_some_and(|lag| lag <= LAG_ENTRIES_MAX);
         member.node != this && member.reachable == Some(true) && is_near
     };
-    let (metadata, _, message) = call.into_parts();
+
     for member in shared.replica.members().into_iter().filter(is_fit) {
         let Some(channel) = shared.channels.get(&member.client_address) else {
             continue;
         };
-        let mut request = Request::new(message.clone());
-        *request.metadata_mut() = metadata.clone();
+        let mut request = Request::new(call.get_ref().clone());
+        *request.metadata_mut() = call.metadata().clone();
         let mut client = MaintenanceClient::new(channel);
         match timeout(BEGIN_TIMEOUT, client.backup(request)).await {
             Ok(Ok(answer)) => return Some(Box::pin(answer.into_inner())),
@@ -160,8 +159,8 @@ impl StateCopy {
         }
         let reader = shared.replica.snapshot_now().await.map_err(backup_error)?;
         let reader = reader.ok_or_else(|| backup_error("the node has no state yet"))?;
-        let meta = state::read_counters_and_flags(&shared.replica.view()).or_stop();
-        let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
+        let meta = shared.metadata();
+        let cluster = shared.cluster_id();
         let head = BackupHeader {
             release: env!("CARGO_PKG_VERSION").to_owned(),
             level: meta.level,

@@ -24,7 +24,17 @@ pub(crate) struct CalendarCache {
 }
 
 impl CalendarCache {
-    /// Returns the calendars of a task, in the order of `names`.
+    /// Returns the calendars of a stored task.
+    pub(crate) fn for_task(
+        &mut self,
+        view: &impl View,
+        zones: &dyn Zones,
+        task: &TaskStatus,
+    ) -> Result<Calendars, StorageFault> {
+        self.get_or_compile(view, zones, &task.namespace, &task.bounds.calendars)
+    }
+
+    /// Returns calendars of a namespace, in the order of `names`.
     pub(crate) fn get_or_compile(
         &mut self,
         view: &impl View,
@@ -90,8 +100,7 @@ pub(crate) fn compute_next_occurrence(
     {
         return Ok(NextOccurrenceFacts::default());
     }
-    let mut compile =
-        |task: &TaskStatus| calendars.get_or_compile(view, zones, &task.namespace, &task.bounds.calendars);
+    let mut compile = |task: &TaskStatus| calendars.for_task(view, zones, task);
     let calendars = compile(status)?;
     let look = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;

@@ -4,7 +4,6 @@ use crate::keys::Keys;
 use parking_lot::Mutex;
 pub(crate) use sched_raft::Channel;
 use std::collections::VecDeque;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tonic::Status;
@@ -72,12 +71,8 @@ impl Channels {
     }
 }
 
-/// Returns a function for [`Channels::new`] that connects over TLS and TCP. Each connection is dialled on first use.
-pub(crate) fn tls_connector(keys: Arc<Keys>) -> impl Fn(&str) -> Option<Channel> {
-    move |address| dial(&keys, address)
-}
-
-fn dial(keys: &Keys, address: &str) -> Option<Channel> {
+/// Returns a connection over TLS and TCP, which is dialled on first use.
+pub(crate) fn dial(keys: &Keys, address: &str) -> Option<Channel> {
     let certificate = keys.certificate();
     let endpoint = sched_trust::endpoint(address, keys.trusted_servers(), Some(&certificate), CONNECT_TIMEOUT);
     let channel = endpoint

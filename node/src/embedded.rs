@@ -109,7 +109,7 @@ async fn watch_journal_failure(shared: Arc<SharedNodeState>, mut status: watch::
     let failed = status.wait_for(|status| status.journal_failure.is_some() || status.gone).await;
     if let Some(reason) = failed.ok().and_then(|status| status.journal_failure.clone()) {
         let advice = "the worker takes no more runs: repair or replace the disk, and start the node again";
-        shared.worker_fault.set(format!("the worker's journal cannot be written: {reason}; {advice}"));
+        shared.worker_fault.get_or_init(|| format!("the worker's journal cannot be written: {reason}; {advice}"));
     }
 }
 

@@ -8,6 +8,7 @@ use sched_core::LeaderHint;
 use sched_core::ids::{RunId, TaskId};
 use std::collections::VecDeque;
 use std::fmt;
+use std::num::ParseIntError;
 use std::str::FromStr;
 use tokio::sync::watch;
 
@@ -39,19 +40,15 @@ impl fmt::Display for EventId {
     }
 }
 
-/// The text is not the id of an event.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub(crate) struct ParseEventIdError;
-
 impl FromStr for EventId {
-    type Err = ParseEventIdError;
+    type Err = ParseIntError;
 
-    fn from_str(text: &str) -> Result<Self, ParseEventIdError> {
+    fn from_str(text: &str) -> Result<Self, ParseIntError> {
         let (index, number) = match text.split_once('.') {
-            Some((index, number)) => (index, number.parse().map_err(|_| ParseEventIdError)?),
+            Some((index, number)) => (index, number.parse()?),
             None => (text, u32::MAX),
         };
-        let index = index.parse().map_err(|_| ParseEventIdError)?;
+        let index = index.parse()?;
         Ok(Self { index, number })
     }
 }
@@ -242,7 +239,7 @@ mod tests {
             assert_eq!(text.parse::<EventId>().unwrap().to_string(), text);
         }
         for text in ["", "x", "1.", ".1", "1.2.3", "-1", "18446744073709551616"] {
-            assert_eq!(text.parse::<EventId>(), Err(ParseEventIdError), "{text}");
+            assert!(text.parse::<EventId>().is_err(), "{text}");
         }
     }
 }

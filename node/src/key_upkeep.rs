@@ -1,10 +1,7 @@
 //! Upkeep while a node runs: the cluster's keys, the members, and the certificate for browsers.
 
 use crate::clock;
-use crate::keys::Keys;
-use crate::shared::{SharedNodeState, StopOnFault, offload};
-use sched_core::access::ClusterKeyRecord;
-use sched_core::tables::{Key, View, read_record};
+use crate::shared::{SharedNodeState, offload};
 use sched_raft::enroll;
 use sched_trust::{ClusterKey, KeyHash, PlaintextHandler, TrustAnchor, WebCertificate};
 use std::fmt::Display;
@@ -36,7 +33,9 @@ pub(crate) async fn maintain_keys(shared: Arc<SharedNodeState>, web: Arc<WebCert
             web_problem.log_if_new("the certificate for browsers is not up to date", refreshed);
         }
         members = store_members_if_changed(&shared, members).await;
-        let lacks_newest = key_problem.log_if_new("cluster keys not stored", sync_keys(&shared).await);
+        let (keys, valid) = (shared.keys.clone(), shared.key_record());
+        let synced = offload(move || keys.sync_with_valid_keys_record(&valid)).await;
+        let lacks_newest = key_problem.log_if_new("cluster keys not stored", synced);
         if lacks_newest == Some(true) && Instant::now() >= fetch_from {
             fetch_from = Instant::now() + FETCH_INTERVAL;
             fetch_keys_from_leader(&shared).await;
@@ -76,19 +75,9 @@ impl LogOnce {
     }
 }
 
-/// Brings the cluster keys in line with the record of the valid ones. Returns whether the newest is missing.
-async fn sync_keys(shared: &Arc<SharedNodeState>) -> Result<io::Result<bool>, tonic::Status> {
-    let (owner, valid) = (shared.clone(), read_valid_keys_record(&shared.replica.view()));
-    offload(move || owner.keys.sync_with_valid_keys_record(&valid)).await
-}
-
-fn read_valid_keys_record(view: &impl View) -> ClusterKeyRecord {
-    read_record(view, &Key::Trust).or_stop().unwrap_or_default()
-}
-
 /// Gets the cluster keys from the leader, which knows this node by its own key.
 async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
-    let Some(leader) = shared.replica.watch_role().borrow().leader.clone() else {
+    let Some(leader) = shared.role().leader else {
         return;
     };
     let mut peers = shared.replica.peers().into_iter();
@@ -103,16 +92,11 @@ async fn fetch_keys_from_leader(shared: &Arc<SharedNodeState>) {
     let owner = shared.clone();
     let added = offload(move || {
         let mut keys = keys.into_iter();
-        keys.try_for_each(|(epoch, pem)| add_pem_key(&owner.keys, epoch, &pem))
+        keys.try_for_each(|(epoch, pem)| owner.keys.add(epoch, ClusterKey::from_pem(&pem).map_err(io::Error::other)?))
     });
     if let Ok(Err(error)) = added.await {
         tracing::error!(%error, "the leader's cluster keys were not stored");
     }
-}
-
-fn add_pem_key(keys: &Keys, epoch: u32, pem: &str) -> io::Result<()> {
-    let key = ClusterKey::from_pem(pem).map_err(io::Error::other)?;
-    keys.add(epoch, key)
 }
 
 /// Stores the addresses and keys of the other members when they have changed. Returns what is stored.

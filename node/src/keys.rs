@@ -10,7 +10,7 @@ pub use obtain::KeyError;
 
 use crate::config::Config;
 use files::KeyFolder;
-use parking_lot::{RwLock, RwLockReadGuard};
+use parking_lot::RwLock;
 use sched_core::NodeId;
 use sched_core::access::ClusterKeyRecord;
 use sched_raft::Identity;
@@ -30,9 +30,7 @@ use std::sync::Arc;
 pub(crate) fn restore(data: &Path, keys: &[(u32, String)]) -> Result<KeyHash, TrustError> {
     let folder = KeyFolder::new(data);
     let own = folder.node_key()?;
-    let read = |(epoch, pem): &(u32, String)| Ok((*epoch, Arc::new(ClusterKey::from_pem(pem)?)));
-    let keys = keys.iter().map(read).collect::<Result<KeysByEpoch, TrustError>>()?;
-    folder.store(&keys)?;
+    folder.store(&obtain::parse_pem_keys(keys)?)?;
     Ok(own.hash())
 }
 
@@ -120,43 +118,39 @@ impl Keys {
         })
     }
 
-    fn ring(&self) -> RwLockReadGuard<'_, KeyRing> {
-        self.ring.read()
-    }
-
     /// Returns the newest cluster key.
     pub(crate) fn newest_cluster_key(&self) -> Arc<ClusterKey> {
-        self.ring().newest.clone()
+        self.ring.read().newest.clone()
     }
 
     /// Returns the cluster key of an epoch, if this node has it.
     pub(crate) fn cluster_key_for_epoch(&self, epoch: u32) -> Option<Arc<ClusterKey>> {
-        self.ring().keys.get(&epoch).cloned()
+        self.ring.read().keys.get(&epoch).cloned()
     }
 
     /// Returns the fingerprint of the newest cluster key.
     pub(crate) fn fingerprint(&self) -> Fingerprint {
-        self.ring().newest.fingerprint()
+        self.ring.read().newest.fingerprint()
     }
 
     /// Returns the cluster key that has signed this node's certificate.
     pub(crate) fn issuer(&self) -> Arc<ClusterKey> {
-        self.ring().issuer.clone()
+        self.ring.read().issuer.clone()
     }
 
     /// Returns the certificate that this node shows.
     pub(crate) fn certificate(&self) -> Arc<NodeCertificate> {
-        self.ring().certificate.clone()
+        self.ring.read().certificate.clone()
     }
 
     /// Returns which servers are nodes of this cluster. While the cluster key is being replaced, some still have the old one.
     pub(crate) fn trusted_servers(&self) -> TrustAnchor {
-        TrustAnchor::Cluster(self.ring().trusted)
+        TrustAnchor::Cluster(self.ring.read().trusted)
     }
 
     /// Returns the admin token, for the servers that are [`trusted`](Self::trusted_servers).
     pub(crate) fn admin_token(&self) -> Token {
-        let ring = self.ring();
+        let ring = self.ring.read();
         let mut token = ring.newest.admin_token();
         token.cluster = ring.trusted;
         token
@@ -174,7 +168,7 @@ impl Keys {
 
     /// Returns all cluster keys by epoch.
     pub(crate) fn all_cluster_keys(&self) -> Vec<(u32, Arc<ClusterKey>)> {
-        let ring = self.ring();
+        let ring = self.ring.read();
         ring.keys.iter().map(|(epoch, key)| (*epoch, key.clone())).collect()
     }
 
@@ -199,7 +193,7 @@ impl Keys {
             return Ok(false);
         };
         self.update_keys(|keys| *keys = assign_recorded_epochs(keys, trust))?;
-        let has_newest = self.ring().keys.values().any(|key| key.fingerprint().0 == *newest);
+        let has_newest = self.ring.read().keys.values().any(|key| key.fingerprint().0 == *newest);
         Ok(!has_newest)
     }
 
@@ -217,12 +211,10 @@ impl Keys {
         if let Some(folder) = &self.folder {
             folder.store(&next.keys).map_err(io::Error::other)?;
         }
-        let replaced = self.tls.replace_certificate(&next.certificate);
-        let replaced = replaced.and_then(|()| {
-            let certificate = next.certificate.clone();
-            self.identity.replace_certificate(certificate, &next.issuer, next.trusted)
-        });
-        replaced.map_err(io::Error::other)?;
+        self.tls.replace_certificate(&next.certificate).map_err(io::Error::other)?;
+        self.identity
+            .replace_certificate(next.certificate.clone(), &next.issuer, next.trusted)
+            .map_err(io::Error::other)?;
         if next.newest.fingerprint() != ring.newest.fingerprint() {
             tracing::info!(fingerprint = %next.newest.fingerprint(), "using a new cluster key");
         }

@@ -138,6 +138,10 @@ impl SettingsArgs {
 /// Exit code and error message.
 struct Failure(u8, String);
 
+fn failed(error: impl ToString) -> Failure {
+    Failure(EXIT_FAILED, error.to_string())
+}
+
 impl From<ConfigError> for Failure {
     fn from(e: ConfigError) -> Self {
         Self(EXIT_USAGE, e.to_string())
@@ -156,7 +160,7 @@ impl From<StartError> for Failure {
 
 /// Writes requested output to stdout.
 fn print(text: &str) -> Result<(), Failure> {
-    daemon::print(text).map_err(|e| Failure(EXIT_FAILED, format!("standard output: {e}")))
+    daemon::print(text).map_err(|e| failed(format!("standard output: {e}")))
 }
 
 fn main() -> ExitCode {
@@ -184,11 +188,11 @@ fn run(command: Command) -> Result<ExitCode, Failure> {
             Ok(ExitCode::SUCCESS)
         }
         Command::Setup(args) => {
-            print(&setup::set_up(&args).map_err(|e| Failure(EXIT_FAILED, e))?)?;
+            print(&setup::set_up(&args).map_err(failed)?)?;
             Ok(ExitCode::SUCCESS)
         }
         Command::Key => {
-            let key = ClusterKey::generate().map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
+            let key = ClusterKey::generate().map_err(failed)?;
             keep_output_private();
             print(&key.to_pem())?;
             Ok(ExitCode::SUCCESS)
@@ -230,7 +234,7 @@ fn check_data_folder(data_dir: &Path) -> Result<ExitCode, Failure> {
             format!("{} is not a data folder: it has no IDENTITY file", data_dir.display()),
         ));
     }
-    let report = inspect::inspect_data_folder(data_dir).map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
+    let report = inspect::inspect_data_folder(data_dir).map_err(failed)?;
     print(&report.text)?;
     Ok(if report.sound { ExitCode::SUCCESS } else { ExitCode::from(EXIT_FAILED) })
 }
@@ -246,7 +250,7 @@ fn run_restore(
     let passphrase = passphrase_file.map(read).transpose()?;
     let passphrase = passphrase.as_deref().map(<[u8]>::trim_ascii_end);
     let restored = build_async_runtime()?.block_on(restore(file, data_dir, passphrase, revoke_tokens));
-    let restored = restored.map_err(|e| Failure(EXIT_FAILED, e.to_string()))?;
+    let restored = restored.map_err(failed)?;
     let (folder, key) = (data_dir.display(), if restored.has_key { "" } else { " --cluster-key-file FILE" });
     let mut text = format!(
         "restored {} tasks as of {}, node {}; the scheduler is shut down\n\
@@ -300,14 +304,13 @@ fn free_address(first: u16) -> String {
 }
 
 fn build_async_runtime() -> Result<Runtime, Failure> {
-    daemon::runtime().map_err(|e| Failure(EXIT_FAILED, format!("the runtime could not be started: {e}")))
+    daemon::runtime().map_err(|e| failed(format!("the runtime could not be started: {e}")))
 }
 
 fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Failure> {
     init_logging(&config.log, config.log_format);
     build_async_runtime()?.block_on(async {
-        let mut signals =
-            Signals::install().map_err(|e| Failure(EXIT_FAILED, format!("signals cannot be received: {e}")))?;
+        let mut signals = Signals::install().map_err(|e| failed(format!("signals cannot be received: {e}")))?;
         umask::keep_files_private();
         open_files::raise_limit();
         tracing::info!(config = config::to_json(&config), "configuration");
@@ -347,8 +350,7 @@ fn serve(config: Config, listeners: Listeners, dev: bool) -> Result<ExitCode, Fa
         let discarded = (node.is_removed() && !config.stateful_set.is_empty()).then(|| config.data_dir.clone());
         node.stop().await;
         let Some(folder) = discarded else { return ended };
-        stateful_set::discard_data_dir(&folder)
-            .map_err(|e| Failure(EXIT_FAILED, format!("{}: {e}", folder.display())))?;
+        stateful_set::discard_data_dir(&folder).map_err(|e| failed(format!("{}: {e}", folder.display())))?;
         tracing::info!("this node was removed, and its data discarded; its pod can join as a new node");
         Ok(ExitCode::SUCCESS)
     })

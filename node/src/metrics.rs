@@ -9,7 +9,7 @@ mod text;
 use crate::leader::LeaderTerm;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
-use axum::http::{HeaderMap, HeaderValue, StatusCode, header};
+use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use prometheus_client::encoding::{EncodeGaugeValue, EncodeMetric, MetricEncoder};
 use prometheus_client::metrics::MetricType;
@@ -40,10 +40,7 @@ pub(crate) async fn handle_scrape(
     let form = TextFormat::from_accept_header(accepted.unwrap_or_default());
     // It reads tasks, and can wait for the disk.
     match offload(move || form.render(&collect_metrics(&shared, term.as_deref()))).await {
-        Ok(text) => {
-            let kind = HeaderValue::from_static(form.content_type());
-            ([(header::CONTENT_TYPE, kind)], text).into_response()
-        }
+        Ok(text) => ([(header::CONTENT_TYPE, form.content_type())], text).into_response(),
         Err(_) => (StatusCode::INTERNAL_SERVER_ERROR, "see the log of the node\n").into_response(),
     }
 }
@@ -68,12 +65,8 @@ fn collect_metrics(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Regis
 struct MetricsPage(Registry);
 
 impl MetricsPage {
-    fn gauge(&mut self, name: &str, help: &str, value: u64) {
-        self.0.register(name, help, ConstGauge::new(value));
-    }
-
-    fn add_bool_gauge(&mut self, name: &str, help: &str, value: bool) {
-        self.gauge(name, help, value.into());
+    fn gauge(&mut self, name: &str, help: &str, value: impl Into<u64>) {
+        self.0.register(name, help, ConstGauge::new(value.into()));
     }
 
     fn add_bytes_gauge(&mut self, name: &str, help: &str, value: u64) {
@@ -89,21 +82,21 @@ impl MetricsPage {
     }
 
     /// Adds gauges that differ by their labels.
-    fn add_labeled_gauges<N: GaugeValue>(&mut self, name: &str, help: &str, values: Vec<(Labels, N)>) {
+    fn add_labeled_gauges<N: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static>(
+        &mut self,
+        name: &str,
+        help: &str,
+        values: Vec<(Labels, N)>,
+    ) {
         self.0.register(name, help, Series(values));
     }
 }
-
-/// A value of a gauge.
-trait GaugeValue: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static {}
-
-impl<T: EncodeGaugeValue + fmt::Debug + Send + Sync + 'static> GaugeValue for T {}
 
 /// Gauges that differ by their labels, in the given order.
 #[derive(Debug)]
 struct Series<N>(Vec<(Labels, N)>);
 
-impl<N: GaugeValue> EncodeMetric for Series<N> {
+impl<N: EncodeGaugeValue> EncodeMetric for Series<N> {
     fn encode(&self, mut encoder: MetricEncoder<'_>) -> fmt::Result {
         for (labels, value) in &self.0 {
             encoder.encode_family(labels)?.encode_gauge(value)?;
@@ -124,16 +117,16 @@ fn add_node_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     let identity: Labels =
         vec![("node", shared.replica.node().to_string()), ("version", env!("CARGO_PKG_VERSION").to_owned())];
     page.0.register("node", "Identity and version of this node", Info::new(identity));
-    let role = shared.replica.watch_role().borrow().clone();
-    page.add_bool_gauge("leader", "1 while this node leads", role.leading);
-    page.add_bool_gauge("leader_known", "1 while this node knows a leader", role.leader.is_some());
+    let role = shared.role();
+    page.gauge("leader", "1 while this node leads", role.leading);
+    page.gauge("leader_known", "1 while this node knows a leader", role.leader.is_some());
     page.gauge("term", "Newest known term", role.term);
     if let Some(free) = shared.disk.free_bytes() {
         page.add_bytes_gauge("disk_free", "Free space on the disk of the data folder", free);
     }
     page.add_bytes_gauge("disk_reserve", "Disk space to keep free", shared.disk.reserve_bytes());
-    page.add_bool_gauge("disk_low", "1 while free disk space is below the reserve", shared.disk.is_low());
-    page.add_bool_gauge(
+    page.gauge("disk_low", "1 while free disk space is below the reserve", shared.disk.is_low());
+    page.gauge(
         "worker_faulty",
         "1 while this node's own worker takes no runs because its journal cannot be read or written",
         shared.worker_fault.get().is_some(),
@@ -156,7 +149,7 @@ fn add_cluster_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
     page.gauge("request_keys_max", "Request keys that each namespace may have", most);
     page.gauge("tasks_waiting", "Tasks that wait for their time or for a trigger", meta.waiting);
     page.gauge("spool_operations", "Operations in the spool", meta.spool_len());
-    page.add_bool_gauge("scheduler_shut_down", "1 while the scheduler is shut down", meta.shutdown.is_some());
+    page.gauge("scheduler_shut_down", "1 while the scheduler is shut down", meta.shutdown.is_some());
     let runs = [
         ("ready", meta.ready),
         ("running", meta.running),
@@ -194,21 +187,21 @@ fn add_problem_metrics(shared: &SharedNodeState, page: &mut MetricsPage) {
 
 /// Adds the metrics that only the leader knows.
 fn add_leader_metrics(term: &LeaderTerm, page: &mut MetricsPage) {
-    page.add_bool_gauge(
+    page.gauge(
         "clocks_apart",
         "1 while this leader fires nothing because no majority's clocks confirm its own",
         term.has_clock_skew(),
     );
-    page.add_bool_gauge(
+    page.gauge(
         "work_refused",
         "1 while this leader rejects new work because too few voters have free disk space",
         term.refuses_work(),
     );
     let (workers, slots, free) = term.registry.capacity();
-    page.gauge("workers", "Workers connected to this leader", workers.into());
+    page.gauge("workers", "Workers connected to this leader", workers);
     page.gauge("worker_slots", "Slots of the connected workers", slots);
     page.gauge("worker_slots_free", "Free slots of the connected workers", free);
-    let clocks = term.clock_skews();
+    let clocks = term.clocks.lock();
     let ahead = clocks.iter().map(|clock| (vec![("node", clock.node.to_string())], clock.ahead_ms as f64 / 1000.0));
     let help = "How far a voter's clock is ahead of leader time, negative when behind";
     page.add_labeled_gauges("voter_clock_ahead_seconds", help, ahead.collect());

@@ -122,9 +122,8 @@ pub struct Node {
     worker: Option<EmbeddedWorker>,
     server: JoinHandle<()>,
     server_stop: CancellationToken,
-    disk: JoinHandle<()>,
-    upkeep: JoinHandle<()>,
-    catch_up: JoinHandle<()>,
+    /// Tasks that are aborted when the node stops.
+    background: [JoinHandle<()>; 3],
     /// Signals that the data folder is released.
     released: oneshot::Receiver<()>,
     _consensus: ConsensusThread,
@@ -185,7 +184,8 @@ impl Node {
         consensus.start_measuring().await;
         let listener = async_listener(&config, listeners.client)?;
         let zones = Arc::new(SystemZones::open());
-        let connect = channels::tls_connector(keys.clone());
+        let own_keys = keys.clone();
+        let connect = move |address: &str| channels::dial(&own_keys, address);
         let services = Services::start(config, replica, clock, zones, keys, connect);
         let shared = &services.api.shared;
         shared.holds.get_or_init(|| consensus.holds.clone());
@@ -197,9 +197,11 @@ impl Node {
         let tls = shared.keys.tls().with_web_certificate(web.clone());
         let listener = Listener::with_handshake_limit(sockets.handshakes_max as usize, listener, tls, plain.clone());
         let server_stop = CancellationToken::new();
-        let disk = tokio::spawn(disk::monitor_free_space(shared.disk.clone(), shared.config.data_dir.clone()));
-        let upkeep = tokio::spawn(maintain_keys(shared.clone(), web, plain));
-        let catch_up = tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone()));
+        let background = [
+            tokio::spawn(disk::monitor_free_space(shared.disk.clone(), shared.config.data_dir.clone())),
+            tokio::spawn(maintain_keys(shared.clone(), web, plain)),
+            tokio::spawn(wait_caught_up_and_ensure_key_secret(shared.clone())),
+        ];
         let server = tokio::spawn({
             let (api, stop) = (services.api.clone(), server_stop.clone());
             async move {
@@ -213,7 +215,7 @@ impl Node {
             0 => None,
             _ => start_worker(shared, &data, supervisor)?,
         };
-        Ok(Self { services, worker, server, server_stop, disk, upkeep, catch_up, released, _consensus: consensus })
+        Ok(Self { services, worker, server, server_stop, background, released, _consensus: consensus })
     }
 
     /// Returns this node's id, which was created with its data folder.
@@ -233,7 +235,7 @@ impl Node {
 
     /// Returns the fault that keeps this node's own worker from taking runs.
     pub fn worker_fault(&self) -> Option<String> {
-        self.services.api.worker_fault.get()
+        self.services.api.worker_fault.get().cloned()
     }
 
     /// Returns the version of the time-zone data in use.
@@ -306,7 +308,7 @@ impl Node {
         {
             worker = None;
         }
-        let leading = shared.replica.watch_role().borrow().leading;
+        let leading = shared.is_leading();
         let voters = shared.replica.members().iter().filter(|member| member.voter).count();
         if leading && voters > 1 {
             match shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
@@ -328,9 +330,7 @@ impl Node {
         if timeout(CLOSE_TIMEOUT, shared.replica.shutdown()).await.is_err() {
             tracing::warn!("log not closed in time");
         }
-        self.disk.abort();
-        self.upkeep.abort();
-        self.catch_up.abort();
+        self.background.iter().for_each(JoinHandle::abort);
         let node = shared.replica.node();
         drop((shared, self.services.api));
         // Wait, so that the next node on this folder does not find it in use.
@@ -371,7 +371,7 @@ fn start_worker(
         Ok(worker) => Ok(Some(worker)),
         Err(WorkerError::Journal(error @ (JournalError::Damaged { .. } | JournalError::Io { .. }))) => {
             tracing::error!(%error, "worker not started; the node runs without it");
-            shared.worker_fault.set(error.to_string());
+            shared.worker_fault.get_or_init(|| error.to_string());
             Ok(None)
         }
         Err(error) => Err(error),

@@ -2,8 +2,7 @@
 //! key it has stored.
 
 use crate::auth::{Authenticator, Caller, internal_request};
-use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
+use crate::shared::SharedNodeState;
 use sched_core::NodeId;
 use sched_core::access::{Principal, Refusal};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin};
@@ -95,14 +94,14 @@ pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller
 
 /// Returns the epoch of the newest cluster key if this node has stored it and the state does not know that.
 fn unreported_key_epoch(shared: &SharedNodeState) -> Option<u32> {
-    let trust = state::read_cluster_key_record(&shared.replica.view()).or_stop();
+    let trust = shared.key_record();
     let (epoch, newest) = trust.keys.last_key_value()?;
     let is_new = shared.keys.fingerprint().0 == *newest && !trust.stored_by.contains(&shared.replica.node());
     is_new.then_some(*epoch)
 }
 
 async fn send_report_to_leader(shared: &SharedNodeState, report: ReportRequest) -> Result<(), String> {
-    let is_leading = shared.replica.watch_role().borrow().leading;
+    let is_leading = shared.is_leading();
     if is_leading {
         return record_node_report(shared, &report).await.map_err(|e| e.to_string());
     }

@@ -245,7 +245,7 @@ impl Backup {
         let mut file = match path.to_str().and_then(|path| path.strip_prefix(store::S3_URL_PREFIX)) {
             Some(place) => {
                 let mut copy = tempfile::tempfile().map_err(failed)?;
-                store::download(place, &mut copy).await.map_err(bad)?;
+                store::download(place, &mut copy).await.map_err(|e| bad(e.to_string()))?;
                 copy.rewind().map_err(failed)?;
                 copy
             }

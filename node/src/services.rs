@@ -2,8 +2,7 @@
 //!
 //! They open no socket and no file, and start no process: their dependencies are passed in. So the simulation runs them as they are.
 
-use crate::api;
-use crate::api::ApiContext;
+use crate::api::{ApiContext, AuthMode, GrpcServices};
 use crate::auth::Authenticator;
 use crate::channels::Channels;
 use crate::clock::Clock;
@@ -13,7 +12,7 @@ use crate::disk::Disk;
 use crate::events::Events;
 use crate::keys::Keys;
 use crate::leader::{self, Leadership};
-use crate::shared::{SharedNodeState, WorkerFault};
+use crate::shared::SharedNodeState;
 use crate::watchers::Watchers;
 use crate::zones::SystemZones;
 use sched_core::LeaderHint;
@@ -60,7 +59,7 @@ impl Services {
             events: Arc::new(Events::new(applied)),
             stopping: CancellationToken::new(),
             has_caught_up: AtomicBool::new(false),
-            worker_fault: WorkerFault::default(),
+            worker_fault: OnceLock::new(),
             stateful_set: OnceLock::new(),
             holds: OnceLock::new(),
             config,
@@ -75,7 +74,7 @@ impl Services {
 
     /// Returns the gRPC services for clients and workers.
     pub fn grpc(&self) -> Routes {
-        api::in_process_grpc_services(&self.api)
+        Routes::from(GrpcServices::new(&self.api, AuthMode::WithinProcess).into_router())
     }
 
     /// Asks the leader's duties to stop. Clients are still answered.

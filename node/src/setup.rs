@@ -7,6 +7,7 @@ use sched_worker::service::{SETTINGS_DIR, Service, read_input};
 use std::net::{ToSocketAddrs as _, UdpSocket};
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use tower::BoxError;
 
 /// The home of the node's user, which the package creates.
 const NODE_HOME: &str = "/var/lib/sched";
@@ -37,7 +38,7 @@ fn parse_user_name(name: &str) -> Result<String, &'static str> {
 ///
 /// # Errors
 /// A flag is invalid, the machine has another cluster's node, or a service does not start.
-pub fn set_up(args: &SetupArgs) -> Result<String, String> {
+pub fn set_up(args: &SetupArgs) -> Result<String, BoxError> {
     let (mut node, mut worker) = (Service::open("schednode")?, Service::open("schedworker")?);
     let alone = [LOOPBACK.to_owned()];
     let members = if args.members.is_empty() { &alone[..] } else { &args.members };
@@ -48,11 +49,11 @@ pub fn set_up(args: &SetupArgs) -> Result<String, String> {
         .join(",");
     let own = find_own_member(members)?;
     if own != 0 && !args.read_key {
-        return Err(format!("begin on {}, which prints the command for this machine", members[0]));
+        return Err(format!("begin on {}, which prints the command for this machine", members[0]).into());
     }
     let data_dir = PathBuf::from(node.get("SCHED_DATA_DIR").ok_or("the settings of schednode have no SCHED_DATA_DIR")?);
     let (stored_file, key_file) = (paths::cluster_key_path(&data_dir), Path::new(SETTINGS_DIR).join("cluster.key"));
-    let stored = ClusterKey::read(&stored_file).map_err(|e| e.to_string())?;
+    let stored = ClusterKey::read(&stored_file)?;
     let given = args.read_key.then(read_key).transpose()?;
     if let Some(stored) = &stored
         && (node.get("SCHED_INITIAL_CLUSTER") != Some(&peers)
@@ -60,12 +61,11 @@ pub fn set_up(args: &SetupArgs) -> Result<String, String> {
     {
         return Err(format!(
             "this machine has a node of another cluster; to lose it and all its tasks, stop schednode and schedworker, and delete {} and the worker's data folder",
-            data_dir.display()
-        ));
+            data_dir.display()).into());
     }
-    let key = stored.or(given).map_or_else(ClusterKey::generate, Ok).map_err(|e| e.to_string())?;
+    let key = stored.or(given).map_or_else(ClusterKey::generate, Ok)?;
     let contexts = paths::contexts_file_path(&|name| std::env::var_os(name)).ok_or("HOME is not set")?;
-    SavedClusterLogins::read(&contexts).map_err(|e| e.to_string())?;
+    SavedClusterLogins::read(&contexts)?;
     let node_user = std::fs::metadata(NODE_HOME).map_err(|e| format!("{NODE_HOME}: {e}"))?.uid();
 
     let (host, listen) = (&members[own], if args.members.is_empty() { LOOPBACK } else { "0.0.0.0" });
@@ -84,18 +84,17 @@ pub fn set_up(args: &SetupArgs) -> Result<String, String> {
     if !users.is_empty() {
         worker.set("SCHED_ALLOW_USERS", &users);
     }
-    replace_private_file(&key_file, &key.to_pem(), Some(node_user)).map_err(|e| e.to_string())?;
+    replace_private_file(&key_file, &key.to_pem(), Some(node_user))?;
     // The node's unit starts the worker, so both settings come first.
     node.save()?;
     worker.save()?;
     node.start()?;
     worker.start()?;
     let login = ClusterLogin { endpoints, token: key.admin_token() };
-    let logged_in = SavedClusterLogins::update(&contexts, |saved| {
+    SavedClusterLogins::update(&contexts, |saved| {
         saved.contexts.insert(host.clone(), login);
         saved.current = Some(host.clone());
-    });
-    logged_in.map_err(|e| e.to_string())?;
+    })?;
 
     let mut text = "Node and worker are running, and root is logged in.\n".to_owned();
     if members.len() > 1 && !args.read_key {

@@ -11,9 +11,10 @@ pub(crate) use crate::offload::offload;
 use crate::state;
 use crate::watchers::Watchers;
 use crate::zones::SystemZones;
-use parking_lot::Mutex;
+use sched_core::access::ClusterKeyRecord;
 use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::limits::REQUEST_TTL_MS;
+use sched_core::tables::SchedulerMetadata;
 use sched_core::text::hex;
 use sched_core::{NodeId, Rejection, StorageFault, Timestamp};
 use sched_proto::v1;
@@ -21,8 +22,8 @@ use sched_raft::{BootstrapState, CommandOrigin, ProposeError, Replica, Role};
 use sched_worker::executors::MailOptions;
 use sched_worker::traces::Tracer;
 use std::io::Write;
-use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -50,27 +51,12 @@ pub(crate) struct SharedNodeState {
     pub(crate) stopping: CancellationToken,
     /// Set once a leader has reached this node since its start, and it has caught up.
     pub(crate) has_caught_up: AtomicBool,
-    pub(crate) worker_fault: WorkerFault,
+    /// The fault that keeps this node's own worker from taking runs, with advice. It stays until the node restarts.
+    pub(crate) worker_fault: OnceLock<String>,
     /// Set if this node is a pod of one.
-    pub(crate) stateful_set: std::sync::OnceLock<Arc<crate::stateful_set::StatefulSet>>,
+    pub(crate) stateful_set: OnceLock<Arc<crate::stateful_set::StatefulSet>>,
     /// Absent in the simulation, where consensus has no thread of its own.
-    pub(crate) holds: std::sync::OnceLock<Arc<crate::consensus::StallMonitor>>,
-}
-
-/// The fault that keeps this node's own worker from taking runs, if any.
-#[derive(Debug, Default)]
-pub(crate) struct WorkerFault(Mutex<Option<String>>);
-
-impl WorkerFault {
-    /// Sets the fault and the advice. It stays set until the node restarts.
-    pub(crate) fn set(&self, reason: String) {
-        *self.0.lock() = Some(reason);
-    }
-
-    /// Returns the fault.
-    pub(crate) fn get(&self) -> Option<String> {
-        self.0.lock().clone()
-    }
+    pub(crate) holds: OnceLock<Arc<crate::consensus::StallMonitor>>,
 }
 
 fn unconfirmed_clock_error() -> Rejection {
@@ -78,6 +64,29 @@ fn unconfirmed_clock_error() -> Rejection {
 }
 
 impl SharedNodeState {
+    /// Reads the state's counters and flags from this node's tables.
+    pub(crate) fn metadata(&self) -> SchedulerMetadata {
+        state::read_counters_and_flags(&self.replica.view()).or_stop()
+    }
+
+    /// Reads which cluster keys are valid from this node's tables.
+    pub(crate) fn key_record(&self) -> ClusterKeyRecord {
+        state::read_cluster_key_record(&self.replica.view()).or_stop()
+    }
+
+    /// Returns the cluster id in hexadecimal, or an empty string before the cluster is bootstrapped.
+    pub(crate) fn cluster_id(&self) -> String {
+        cluster_id_hex(&self.replica.watch_bootstrap_state().borrow())
+    }
+
+    pub(crate) fn role(&self) -> Role {
+        self.replica.watch_role().borrow().clone()
+    }
+
+    pub(crate) fn is_leading(&self) -> bool {
+        self.replica.watch_role().borrow().leading
+    }
+
     /// Proposes client commands.
     ///
     /// Until a majority's clocks confirm leader time, the state's time stands still. That is harmless if the state's time is recent. After
@@ -125,13 +134,13 @@ impl SharedNodeState {
     /// Returns the fault of this node's own worker.
     pub(crate) fn worker_fault(&self) -> Option<v1::WorkerFault> {
         let worker = self.config.name.clone();
-        let reason = self.worker_fault.get()?;
+        let reason = self.worker_fault.get()?.clone();
         Some(v1::WorkerFault { worker, reason })
     }
 
     /// Returns the leader's client address. For this node it is the configured one, because the membership may still have an older address.
     pub(crate) fn leader_address(&self) -> Option<String> {
-        let leader = self.replica.watch_role().borrow().leader.clone()?;
+        let leader = self.role().leader?;
         Some(if leader.node == self.replica.node() { self.config.advertise.clone() } else { leader.client_address })
     }
 
@@ -143,7 +152,7 @@ impl SharedNodeState {
 
     /// Returns the leader's client address, if the leader is another node and accepts this node's messages.
     pub(crate) fn remote_leader_address(&self) -> Option<String> {
-        let leader = self.replica.watch_role().borrow().leader.clone()?;
+        let leader = self.role().leader?;
         let elsewhere = leader.node != self.replica.node() && !self.is_refused_by(leader.node);
         elsewhere.then_some(leader.client_address)
     }
@@ -163,7 +172,7 @@ fn is_skew_too_large(leader: Timestamp, state: Timestamp) -> bool {
 }
 
 /// Returns the cluster id in hexadecimal, or an empty string before the cluster is bootstrapped.
-pub(crate) fn cluster_id_hex(bootstrap: &BootstrapState) -> String {
+fn cluster_id_hex(bootstrap: &BootstrapState) -> String {
     match bootstrap {
         BootstrapState::Done { cluster } => hex(cluster),
         BootstrapState::Waiting { .. } | BootstrapState::Failed { .. } => String::new(),
@@ -190,10 +199,7 @@ pub(crate) trait StopOnFault<T> {
 
 impl<T> StopOnFault<T> for Result<T, StorageFault> {
     fn or_stop(self) -> T {
-        match self {
-            Ok(value) => value,
-            Err(fault) => stop_on_fault(&fault),
-        }
+        self.unwrap_or_else(|fault| stop_on_fault(&fault))
     }
 }
 

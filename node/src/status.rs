@@ -3,7 +3,7 @@
 use sched_core::Rejection;
 use sched_proto::convert;
 use sched_proto::v1::{Failure, FailureKind};
-use sched_raft::ProposeError;
+use sched_raft::{ProposeError, RaftError};
 use tonic::Status;
 
 /// The failure of a call. `?` makes one of a reject, of a failed proposal, and of a status.
@@ -100,4 +100,24 @@ pub(crate) fn node_stopping() -> Status {
 /// Returns the status for a call over a limit.
 pub(crate) fn overloaded(what: &str, retry_after_ms: u64) -> Status {
     from_reject(&Rejection::overloaded(what, retry_after_ms))
+}
+
+/// Returns the status that sends a client to the leader, whose address may be unknown.
+pub(crate) fn not_leader(address: Option<&str>) -> Status {
+    convert::status_from_failure(&convert::not_leader(address))
+}
+
+impl From<RaftError> for ApiError {
+    fn from(error: RaftError) -> Self {
+        let kind = match &error {
+            RaftError::NotLeader { leader } => {
+                let address = leader.as_ref().map(|leader| leader.client_address.as_str());
+                return Self(not_leader(address));
+            }
+            RaftError::Timeout { .. } => FailureKind::OutcomeUnknown,
+            RaftError::Stopped(_) => FailureKind::Stopping,
+            _ => FailureKind::WrongState,
+        };
+        Self(failure(kind, error.to_string()))
+    }
 }

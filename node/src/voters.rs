@@ -17,27 +17,29 @@ pub(crate) const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks that a member can vote without delaying the others.
 pub(crate) fn check_can_vote(member: &Member) -> Result<(), Rejection> {
-    let node = member.node.0;
+    let node = format!("node {}", member.node.0);
     if member.voter {
         return Ok(());
     }
     match (member.reachable, member.lag_entries) {
         (Some(true), Some(lag)) if lag <= LAG_ENTRIES_MAX => Ok(()),
-        (Some(true), Some(lag)) => Err(wrong_node_state(
+        (Some(true), Some(lag)) => Err(Rejection::wrong_state(
             node,
-            &format!("{lag} entries behind"),
-            &format!("it may vote when it is within {LAG_ENTRIES_MAX}; wait and try again"),
+            format!("{lag} entries behind"),
+            format!("it may vote when it is within {LAG_ENTRIES_MAX}; wait and try again"),
         )),
-        (Some(true), None) => {
-            Err(wrong_node_state(node, "without data", "it may vote when it has received a copy; wait and try again"))
-        }
-        _ => Err(wrong_node_state(node, "not reachable", "start it, wait and try again")),
+        (Some(true), None) => Err(Rejection::wrong_state(
+            node,
+            "without data",
+            "it may vote when it has received a copy; wait and try again",
+        )),
+        _ => Err(Rejection::wrong_state(node, "not reachable", "start it, wait and try again")),
     }
 }
 
 /// Rejects a set of voters without a majority that the leader can reach: the change could commit, but nothing after it.
 pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<NodeId>) -> Result<(), Rejection> {
-    let invalid = |problem: String| Rejection::Invalid { field: "change".to_owned(), problem };
+    let invalid = |problem: String| Rejection::invalid("change", problem);
     if after.is_empty() {
         return Err(invalid("no voter would be left; promote another node first".to_owned()));
     }
@@ -58,8 +60,4 @@ pub(crate) fn check_quorum(members: &[Member], this: NodeId, after: &BTreeSet<No
         )));
     }
     Ok(())
-}
-
-fn wrong_node_state(node: u64, state: &str, expected: &str) -> Rejection {
-    Rejection::wrong_state(format!("node {node}"), state, expected)
 }

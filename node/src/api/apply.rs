@@ -3,10 +3,11 @@
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
 //! of the tables that is thrown away, so it refuses what the real call refuses.
 
-use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, key_reused_error, load_task, stored_reply};
+use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, key_reused_error, load_task};
 use super::idempotency::RequestContext;
-use super::{ApiContext, definitions, reads, submit, warnings};
-use crate::auth::{Caller, origin};
+use super::reads::optional_task;
+use super::{CallerApi, definitions, reads, submit, warnings};
+use crate::auth::origin;
 use crate::calendars::CalendarCache;
 use crate::leader::{Leadership, disk_guard};
 use crate::shared::StopOnFault;
@@ -20,7 +21,7 @@ use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
 use sched_core::{Command, CommandWithOrigin, Entry, Rejection, Reply, Timestamp};
 use sched_document::{Context, Document, Task, apply_merge_patch, differences, parse_field};
-use sched_proto::convert::{self, from_wire};
+use sched_proto::convert;
 use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
 use sched_raft::ProposeError;
@@ -34,29 +35,25 @@ pub(super) struct ApplyPlan {
     pub(super) items: Vec<CommandWithOrigin>,
 }
 
-pub(super) async fn apply_task_definition(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: ApplyRequest,
-) -> Result<ApplyReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn apply_task_definition(api: &CallerApi, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     for _ in 0..TRIES_ON_CONFLICT_MAX {
-        reads::read_barrier(api).await?;
+        api.read_barrier().await?;
         // Before any precondition: the first request has changed their subject.
-        if let Some(stored) = stored_reply(&api.replica.view(), &asked).filter(|_| !call.dry_run) {
+        if let Some(stored) = asked.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
             let first_call = stored.call;
             let reply = stored.into_matching_reply(first_call, asked.content)?;
-            return build_apply_reply(api, caller, &reply, first_call == Call::Submit, Vec::new()).await;
+            return build_apply_reply(api, &reply, first_call == Call::Submit, Vec::new()).await;
         }
         let now = api.leader_time().await?;
-        let plan = plan_definition_change(api, caller, &asked, &call, now).await?;
+        let plan = plan_definition_change(api, &asked, &call, now).await?;
         if call.dry_run {
-            return dry_run(api, caller, plan, now).await;
+            return dry_run(api, plan, now).await;
         }
         let is_created = plan.result == ApplyResult::Created;
         let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
-            Ok(reply) => return build_apply_reply(api, caller, &reply, is_created, plan.changed).await,
+            Ok(reply) => return build_apply_reply(api, &reply, is_created, plan.changed).await,
             // Another change was faster. The next plan decides.
             Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
             Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}
@@ -67,17 +64,16 @@ pub(super) async fn apply_task_definition(
 }
 
 pub(super) async fn plan_definition_change(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     asked: &RequestContext,
     call: &ApplyRequest,
     now: Timestamp,
 ) -> Result<ApplyPlan, ApiError> {
-    let (wanted, stored) = load_requested_and_stored_task(api, caller, call, now).await?;
+    let (wanted, stored) = load_requested_and_stored_task(api, call, now).await?;
     let stored = exclude_unique_tasks(call, &wanted.spec, stored)?;
     check_preconditions(call, stored.as_ref())?;
     let is_parent_alive =
-        |parent: &TaskRef| is_created_before(call, parent) || task_exists_and_has_not_ended(api, caller, parent);
+        |parent: &TaskRef| is_created_before(call, parent) || task_exists_and_has_not_ended(api, parent);
     let (mut items, stored) = match stored {
         Some(ended) if has_ended_but_has_live_parents(&ended, &wanted.spec, is_parent_alive) => {
             let task = TaskRef::Id(ended.id);
@@ -87,8 +83,8 @@ pub(super) async fn plan_definition_change(
         stored => (Vec::new(), stored),
     };
     let (mut command, changed) = match stored {
-        Some(stored) => update_command(api, caller, asked, wanted, stored, now).await?,
-        None => (submit_command(api, caller, asked, wanted, now).await?, Vec::new()),
+        Some(stored) => update_command(api, asked, wanted, stored, now).await?,
+        None => (submit_command(api, asked, wanted, now).await?, Vec::new()),
     };
     let result = match &command {
         Command::Submit { .. } => ApplyResult::Created,
@@ -107,17 +103,16 @@ pub(super) async fn plan_definition_change(
 
 /// Reads the requested definition, and the task that it is for.
 async fn load_requested_and_stored_task(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     call: &ApplyRequest,
     now: Timestamp,
 ) -> Result<(Task, Option<TaskSnapshot>), ApiError> {
     let definition = call.definition.clone();
     let definition = definition
         .ok_or_else(|| status::invalid_field("definition", "is absent; expected a spec, a document or a patch"))?;
-    let target = call.task.clone().map(|task| from_wire::task_ref(Some(task))).transpose()?;
+    let target = optional_task(call.task.clone())?;
     let patched_task = match (&definition, &target) {
-        (Definition::Patch(_), Some(target)) => Some(load_task(api, caller, target)?),
+        (Definition::Patch(_), Some(target)) => Some(load_task(api, target)?),
         _ => None,
     };
     let (zones, base) = (api.zones.clone(), patched_task.as_ref().map(|seen| seen.task.spec.clone()));
@@ -133,12 +128,12 @@ async fn load_requested_and_stored_task(
         ),
         (Definition::Patch(_), None) => Err(Rejection::invalid("task", "is absent; a patch needs one")),
     };
-    let mut wanted = api.auth.effort.run(caller.principal, read).await??;
+    let mut wanted = api.compute(read).await??;
     wanted.late_ok |= call.late_ok;
     let namespace = wanted.spec.namespace.clone();
     let stored = match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
         _ if patched_task.is_some() => patched_task,
-        Some(target) => match load_task(api, caller, &target) {
+        Some(target) => match load_task(api, &target) {
             Err(ApiError(status))
                 if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) =>
             {
@@ -202,9 +197,9 @@ fn has_ended_but_has_live_parents(
     state.is_ended() && state != TaskState::Terminated && parents.iter().any(is_alive)
 }
 
-fn task_exists_and_has_not_ended(api: &ApiContext, caller: &Caller, task: &TaskRef) -> bool {
+fn task_exists_and_has_not_ended(api: &CallerApi, task: &TaskRef) -> bool {
     let view = api.replica.view();
-    let id = reads::resolve_task(&view, &caller.access, task).ok();
+    let id = reads::resolve_task(&view, &api.caller.access, task).ok();
     let status = id.and_then(|id| state::read_task_status(&view, id).or_stop());
     status.is_some_and(|status| !status.state.is_ended())
 }
@@ -224,24 +219,22 @@ fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
 }
 
 async fn submit_command(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     asked: &RequestContext,
     wanted: Task,
     now: Timestamp,
 ) -> Result<Command, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let (basis, asked) = (submit::SubmitContext::new(api, caller, api.replica.view(), now), asked.clone());
+    let (basis, asked) = (submit::SubmitContext::new(api, api.replica.view(), now), asked.clone());
     let request = v1::SubmitRequest { task: Some(wanted.to_message()), late_ok: wanted.late_ok, ..Default::default() };
     let work = move || basis.build_submit_command(&mut CalendarCache::default(), &asked, request);
-    Ok(api.auth.effort.run(caller.principal, work).await??)
+    Ok(api.compute(work).await??)
 }
 
 /// Returns the `Update` of a task, and the parts that it changes. An equal task gets one too, so that the answer is remembered: a
 /// repetition must not undo what others change meanwhile.
 async fn update_command(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     asked: &RequestContext,
     mut wanted: Task,
     stored: TaskSnapshot,
@@ -264,17 +257,16 @@ async fn update_command(
         late_ok: wanted.late_ok,
         ..Default::default()
     };
-    let basis = definitions::UpdateContext::read(api, caller, request.spec.as_ref())?;
+    let basis = definitions::UpdateContext::read(api, request.spec.as_ref())?;
     let (zones, asked) = (api.zones.clone(), asked.clone());
     let work = move || basis.build_update_command(&zones, stored, &request, &asked, now);
-    let command = api.auth.effort.run(caller.principal, work).await??;
+    let command = api.compute(work).await??;
     Ok((command, changed.into_iter().map(str::to_owned).collect()))
 }
 
 /// Turns the reply to a command into that of the call.
 async fn build_apply_reply(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     reply: &Reply,
     is_created: bool,
     changed: Vec<String>,
@@ -287,7 +279,7 @@ async fn build_apply_reply(
         (false, true) => ApplyResult::Unchanged,
         (false, false) => ApplyResult::Updated,
     };
-    let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
+    let (view, zones, access) = (api.replica.view(), api.zones.clone(), api.caller.access.clone());
     let leadership = api.leadership.clone();
     let read = move || {
         (
@@ -296,7 +288,7 @@ async fn build_apply_reply(
         )
     };
     // The change was made, even if the task is gone by now.
-    let (task, warnings) = api.auth.effort.run(caller.principal, read).await?;
+    let (task, warnings) = api.compute(read).await?;
     let task = task.unwrap_or_else(|_| v1::Task { id: id.0, generation, ..Default::default() });
     Ok(ApplyReply { result: result.into(), task: Some(task), generation, changed, warnings })
 }
@@ -310,9 +302,9 @@ fn find_warnings(leadership: &Leadership, view: &impl View, id: TaskId, result: 
     found
 }
 
-async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
+async fn dry_run(api: &CallerApi, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
     let ApplyPlan { result, changed, items } = plan;
-    let (view, zones, access) = (api.replica.view(), api.zones.clone(), caller.access.clone());
+    let (view, zones, access) = (api.replica.view(), api.zones.clone(), api.caller.access.clone());
     let leadership = api.leadership.clone();
     let work = move || {
         let mut tables = StagedView::new(&view);
@@ -322,7 +314,7 @@ async fn dry_run(api: &ApiContext, caller: &Caller, plan: ApplyPlan, now: Timest
         let warnings = find_warnings(&leadership, &tables, id, result);
         reads::read_task_with_next_occurrence(&tables, &zones, &access, id).map(|task| (task, warnings))
     };
-    let (mut task, warnings) = api.auth.effort.run(caller.principal, work).await??;
+    let (mut task, warnings) = api.compute(work).await??;
     if result == ApplyResult::Created {
         task.id = 0;
     }

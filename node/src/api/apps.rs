@@ -3,12 +3,12 @@
 //! Versions have no order, because a rollback brings an old one back. The tasks change when all workers of the application have the same
 //! version. Workers repeat the call, which completes a change that was cut short, and undoes one that arrived late.
 
+use super::CallerApi;
 use super::access::secrets::namespace_or_default;
 use super::apply::{apply_to_staged_tables, plan_definition_change};
 use super::changes::TRIES_ON_CONFLICT_MAX;
 use super::idempotency::RequestContext;
-use super::{ApiContext, reads};
-use crate::auth::{Caller, origin};
+use crate::auth::origin;
 use crate::shared::StopOnFault;
 use crate::state;
 use crate::status::ApiError;
@@ -35,19 +35,15 @@ const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
 /// Workers of other versions that a reply names.
 const NAMED_WORKERS_MAX: usize = 10;
 
-pub(super) async fn apply_app(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: ApplyAppRequest,
-) -> Result<ApplyAppReply, ApiError> {
+pub(super) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
     call.namespace = namespace_or_default(call.namespace);
     let names = check_and_label_tasks(&mut call)?;
     let mut tries = 1..TRIES_ON_CONFLICT_MAX;
     loop {
-        reads::read_barrier(api).await?;
-        caller.authorize(&api.replica.view(), Call::ApplyApp)?.check_namespace(&call.namespace)?;
+        api.read_barrier().await?;
+        api.caller.authorize(&api.replica.view(), Call::ApplyApp)?.check_namespace(&call.namespace)?;
         let now = api.leader_time().await?;
-        let (reply, items) = plan_changes(api, caller, &call, &names, now).await?;
+        let (reply, items) = plan_changes(api, &call, &names, now).await?;
         if items.is_empty() {
             return Ok(reply);
         }
@@ -55,7 +51,7 @@ pub(super) async fn apply_app(
         if !waiting_for.is_empty() {
             return Ok(ApplyAppReply { waiting_for, ..ApplyAppReply::default() });
         }
-        match rehearse_and_propose(api, caller, items, now).await {
+        match rehearse_and_propose(api, items, now).await {
             // Another replica may have been faster. The next plan decides.
             Err(ApiError(status))
                 if matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition)
@@ -95,16 +91,16 @@ fn check_and_label_tasks(call: &mut ApplyAppRequest) -> Result<BTreeSet<String>,
 }
 
 async fn plan_changes(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     call: &ApplyAppRequest,
     names: &BTreeSet<String>,
     now: Timestamp,
 ) -> Result<(ApplyAppReply, Vec<CommandWithOrigin>), ApiError> {
-    let (asked, mut reply, mut items) = (RequestContext::without_key(caller), ApplyAppReply::default(), Vec::new());
+    let (asked, mut reply, mut items) =
+        (RequestContext::without_key(&api.caller), ApplyAppReply::default(), Vec::new());
     for task in &call.tasks {
         let request = ApplyRequest { definition: Some(Definition::Spec(task.clone())), ..ApplyRequest::default() };
-        let plan = plan_definition_change(api, caller, &asked, &request, now).await?;
+        let plan = plan_definition_change(api, &asked, &request, now).await?;
         match plan.result {
             ApplyResult::Created => reply.created.push(task.name().to_owned()),
             ApplyResult::Updated => reply.updated.push(task.name().to_owned()),
@@ -166,18 +162,13 @@ fn find_workers_of_other_versions(view: &impl View, call: &ApplyAppRequest) -> R
 }
 
 /// Proposes commands after they have succeeded on a copy of the tables, so that one wrong task changes none.
-async fn rehearse_and_propose(
-    api: &ApiContext,
-    caller: &Caller,
-    items: Vec<CommandWithOrigin>,
-    now: Timestamp,
-) -> Result<(), ApiError> {
+async fn rehearse_and_propose(api: &CallerApi, items: Vec<CommandWithOrigin>, now: Timestamp) -> Result<(), ApiError> {
     let (view, copies) = (api.replica.view(), items.clone());
     let rehearse = move || {
         let mut tables = StagedView::new(&view);
         copies.into_iter().try_for_each(|item| apply_to_staged_tables(&mut tables, now, vec![item]).map(drop))
     };
-    api.auth.effort.run(caller.principal, rehearse).await??;
+    api.compute(rehearse).await??;
     let outcomes: Result<Vec<_>, ProposeError> = api.propose(origin::current(), items).await.into_iter().collect();
     Ok(outcomes.map(drop)?)
 }

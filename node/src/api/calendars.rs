@@ -2,11 +2,8 @@
 //!
 //! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong address.
 
-use super::changes::{key_reused_error, propose, reply_for_repeated_request};
-use super::idempotency::RequestContext;
-use super::reads::read_barrier;
-use super::{ApiContext, redact};
-use crate::auth::Caller;
+use super::changes::key_reused_error;
+use super::{ApiContext, CallerApi, redact};
 use crate::calendar_fetch::{self, FetchedCalendar};
 use crate::leader::disk_guard;
 use crate::shared::StopOnFault;
@@ -36,38 +33,34 @@ const CONCURRENT_FETCHES_MAX: usize = 4;
 
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
 
-pub(super) async fn set(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: SetCalendarRequest,
-) -> Result<SetCalendarReply, ApiError> {
+pub(super) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result<SetCalendarReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
     validate::validate_calendar(&calendar)?;
     if let Some(source) = calendar.source.take() {
-        if let Some(reply) = reply_for_repeated_request(&api.replica.view(), &asked, Call::SetCalendar)? {
-            return build_set_reply(api, (&namespace, &name), &reply, warnings);
+        if let Some(reply) = asked.reply_for_repeated_request(&api.replica.view(), Call::SetCalendar)? {
+            return build_set_reply(api, &namespace, &name, &reply, warnings);
         }
-        FetchedCalendar { calendar, warnings } = fetch_source(api, caller, &namespace, (calendar, *source)).await?;
+        FetchedCalendar { calendar, warnings } = fetch_source(api, &namespace, (calendar, *source)).await?;
     }
-    ClosedTimes::compile(&calendar, &*api.zones)
-        .map_err(|e| Rejection::Invalid { field: "calendar.zone".into(), problem: e.to_string() })?;
+    ClosedTimes::compile(&calendar, &*api.zones).map_err(|e| Rejection::invalid("calendar.zone", e.to_string()))?;
     let command = Command::SetCalendar {
         namespace: namespace.clone(),
         name: name.clone(),
         calendar: Box::new(calendar),
         generation: call.generation,
     };
-    let reply = propose(api, &asked, command).await?;
-    build_set_reply(api, (&namespace, &name), &reply, warnings)
+    let reply = asked.propose(api, command).await?;
+    build_set_reply(api, &namespace, &name, &reply, warnings)
 }
 
 /// Returns the answer to a change. The calendar may have changed again since.
 fn build_set_reply(
     api: &ApiContext,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     reply: &Reply,
     warnings: Vec<String>,
 ) -> Result<SetCalendarReply, ApiError> {
@@ -86,8 +79,7 @@ fn build_set_reply(
 
 /// Reads the source of a new calendar, on behalf of its caller.
 async fn fetch_source(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     namespace: &str,
     (calendar, source): (CalendarSpec, CalendarSource),
 ) -> Result<FetchedCalendar, ApiError> {
@@ -97,7 +89,7 @@ async fn fetch_source(
     }
     let rules = {
         let view = api.replica.view();
-        let access = caller.authorize(&view, Call::SetCalendar)?;
+        let access = api.caller.authorize(&view, Call::SetCalendar)?;
         access.check_call(Call::SetCalendar, Some(namespace))?;
         access.check_calendar_source(&source)?;
         NamespaceRules::read(&view, namespace).or_stop()
@@ -115,7 +107,8 @@ async fn fetch_source(
 fn visible_source(
     view: &impl View,
     access: &Access,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     calendar: &CalendarSpec,
 ) -> Option<v1::CalendarSource> {
     let source = calendar.source.as_deref()?;
@@ -124,34 +117,24 @@ fn visible_source(
     Some(redact::redact_source(access, namespace, to_wire::calendar_source(source, status.as_ref())))
 }
 
-pub(super) async fn delete(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: DeleteCalendarRequest,
-) -> Result<DeleteCalendarReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn delete(api: &CallerApi, mut call: DeleteCalendarRequest) -> Result<DeleteCalendarReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let command = Command::DeleteCalendar { namespace, name, generation: call.generation };
-    propose(api, &asked, command).await?;
+    asked.propose(api, command).await?;
     Ok(DeleteCalendarReply {})
 }
 
-pub(super) async fn get(
-    api: &ApiContext,
-    caller: &Caller,
-    call: GetCalendarRequest,
-) -> Result<GetCalendarReply, ApiError> {
+pub(super) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<GetCalendarReply, ApiError> {
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::GetCalendar)?;
+    let (view, access) = api.read(Call::GetCalendar).await?;
     access.check_call(Call::GetCalendar, Some(&namespace))?;
     let key = Key::Calendar(&namespace, &name);
     let found: Option<Calendar> = read_record(&view, &key).or_stop();
     let calendar = found.ok_or_else(|| status::not_found(format!("calendar {name:?} in namespace {namespace:?}")))?;
     let (from, to) = keys::CalendarUse::with(&namespace).with(&name).all();
     let users = view.scan(Table::Calendars, &from, &to, LISTED_CALENDAR_USERS_MAX).or_stop();
-    let source = visible_source(&view, &access, (&namespace, &name), &calendar.spec);
+    let source = visible_source(&view, &access, &namespace, &name, &calendar.spec);
     Ok(GetCalendarReply {
         name,
         calendar: Some(v1::Calendar { source, ..to_wire::calendar(&calendar.spec) }),
@@ -161,16 +144,10 @@ pub(super) async fn get(
     })
 }
 
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ListCalendarsRequest,
-) -> Result<ListCalendarsReply, ApiError> {
+pub(super) async fn list(api: &CallerApi, call: ListCalendarsRequest) -> Result<ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
     let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ListCalendars)?;
+    let (view, access) = api.read(Call::ListCalendars).await?;
     access.check_call(Call::ListCalendars, Some(&namespace))?;
     let (from, to) = keys::Calendar::with(&namespace).all();
     let most = usize::try_from(CALENDARS_MAX).unwrap_or(usize::MAX);
@@ -179,7 +156,7 @@ pub(super) async fn list(
         let calendar: Calendar = decode_record(Table::Calendars, &key, &value).or_stop();
         let (_, name) = keys::Calendar::decode(&key).unwrap_or_default();
         calendars.push(v1::CalendarSummary {
-            source: visible_source(&view, &access, (&namespace, name), &calendar.spec),
+            source: visible_source(&view, &access, &namespace, name, &calendar.spec),
             ..to_wire::calendar_summary(name, &calendar)
         });
     }

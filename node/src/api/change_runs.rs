@@ -4,8 +4,7 @@
 //! the others from changing. Its request key is derived from the caller's key and the run, not from its place in the list: a repeated call
 //! may find other runs with its filter, and still changes none twice.
 
-use super::{ApiContext, changes, lists};
-use crate::auth::Caller;
+use super::{CallerApi, changes, lists};
 use crate::status::ApiError;
 use futures::{StreamExt as _, stream};
 use sched_core::Rejection;
@@ -18,11 +17,7 @@ use sched_proto::v1::{self, RunChange};
 /// Maximum number of concurrent changes of one call. Concurrent changes share log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
 
-pub(super) async fn change_runs(
-    api: &ApiContext,
-    caller: &Caller,
-    call: v1::ChangeRunsRequest,
-) -> Result<v1::ChangeRunsReply, ApiError> {
+pub(super) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) -> Result<v1::ChangeRunsReply, ApiError> {
     let change = call.change();
     let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, .. } = call;
     from_wire::request_key(key.clone())?;
@@ -32,8 +27,8 @@ pub(super) async fn change_runs(
         RunChange::Resolve => Call::Resolve,
         RunChange::Unspecified => return Err(Rejection::invalid("change", "expected retry, cancel or resolve").into()),
     };
-    if let Err(denied) = caller.access.check_call(single_call, None) {
-        api.auth.usage().record_refusal(Some(caller.principal), caller.address, single_call);
+    if let Err(denied) = api.caller.access.check_call(single_call, None) {
+        api.auth.usage().record_refusal(Some(api.caller.principal), api.caller.address, single_call);
         return Err(denied.into());
     }
     if runs.len() > PAGE_ITEMS_MAX as usize || (filter.is_some() && !runs.is_empty()) {
@@ -47,7 +42,7 @@ pub(super) async fn change_runs(
         if filter.limit == 0 {
             filter.limit = PAGE_ITEMS_MAX;
         }
-        let page = lists::list_runs(api, caller, filter).await?;
+        let page = lists::list_runs(api, filter).await?;
         runs = page.runs.iter().filter_map(|run| run.id).collect();
         reply.cursor = page.cursor;
     }
@@ -56,9 +51,9 @@ pub(super) async fn change_runs(
         let run = Some(id);
         async move {
             let outcome = match change {
-                RunChange::Retry => changes::retry(api, caller, v1::RetryRequest { request, run }).await,
-                RunChange::Cancel => changes::cancel(api, caller, v1::CancelRequest { request, run }).await,
-                _ => changes::resolve_lost_run(api, caller, v1::ResolveRequest { request, run, resolution }).await,
+                RunChange::Retry => changes::retry(api, v1::RetryRequest { request, run }).await,
+                RunChange::Cancel => changes::cancel(api, v1::CancelRequest { request, run }).await,
+                _ => changes::resolve_lost_run(api, v1::ResolveRequest { request, run, resolution }).await,
             };
             (id, outcome)
         }

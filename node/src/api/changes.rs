@@ -3,8 +3,7 @@
 use super::apply::apply_to_staged_tables;
 use super::idempotency::RequestContext;
 use super::reads::{self, complete_task_reply, task_and_status};
-use super::{ApiContext, warnings};
-use crate::auth::{Caller, origin};
+use super::{ApiContext, CallerApi, warnings};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
 use crate::shared::StopOnFault;
@@ -12,11 +11,11 @@ use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::call::Call;
-use sched_core::command::{Command, DueOccurrences, Reply, StoredReply};
+use sched_core::command::{Command, DueOccurrences, Reply};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
-use sched_core::tables::{Key, StagedView, View, read_record};
+use sched_core::tables::StagedView;
 use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule};
 use sched_core::{Rejection, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
@@ -33,31 +32,6 @@ use sched_raft::ProposeError;
 /// Attempts to compute a change while the task keeps changing.
 pub(super) const TRIES_ON_CONFLICT_MAX: usize = 5;
 
-pub(super) async fn propose(api: &ApiContext, asked: &RequestContext, command: Command) -> Result<Reply, ProposeError> {
-    api.propose(origin::current(), vec![asked.to_proposal_item(command)])
-        .await
-        .pop()
-        .unwrap_or(Err(ProposeError::Stopped))
-}
-
-/// Returns the stored reply to an earlier call with the same request key.
-pub(super) fn stored_reply(view: &impl View, asked: &RequestContext) -> Option<StoredReply> {
-    let key = Key::request(asked.key.as_ref()?, asked.principal.request_key_owner_id());
-    read_record(view, &key).or_stop()
-}
-
-/// Returns the reply to an earlier call with the same request key.
-///
-/// # Errors
-/// The key was used for another call, or for other content.
-pub(super) fn reply_for_repeated_request(
-    view: &impl View,
-    asked: &RequestContext,
-    call: Call,
-) -> Result<Option<Reply>, ApiError> {
-    Ok(stored_reply(view, asked).map(|known| known.into_matching_reply(call, asked.content)).transpose()?)
-}
-
 pub(super) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
     to_wire::task_reply(reply).ok_or_else(key_reused_error)
 }
@@ -71,31 +45,27 @@ pub(super) fn key_reused_error() -> ApiError {
     Rejection::invalid("request", "this request key was used for another call; use a new one").into()
 }
 
-pub(super) async fn dequeue(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: DequeueRequest,
-) -> Result<TaskReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn dequeue(api: &CallerApi, mut call: DequeueRequest) -> Result<TaskReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    task_reply(&propose(api, &asked, Command::Dequeue { task, kill: call.kill }).await?)
+    task_reply(&asked.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
 }
 
-pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
+pub(super) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::trigger_params(call.params);
     validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
-    if let Some(reply) = reply_for_repeated_request(&api.replica.view(), &asked, Call::Trigger)? {
+    if let Some(reply) = asked.reply_for_repeated_request(&api.replica.view(), Call::Trigger)? {
         return run_reply(&reply);
     }
-    if check_params(api, caller, &task, &params).await.is_err() {
+    if check_params(api, &task, &params).await.is_err() {
         // A new leader may not have applied the newest definition yet.
-        reads::read_barrier(api).await?;
-        check_params(api, caller, &task, &params).await?;
+        api.read_barrier().await?;
+        check_params(api, &task, &params).await?;
     }
-    let mut reply = run_reply(&propose(api, &asked, Command::Trigger { task, params }).await?)?;
+    let mut reply = run_reply(&asked.propose(api, Command::Trigger { task, params }).await?)?;
     if let Some(status) = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop() {
         reply.warnings.extend(warnings::check_workers(&api.leadership, &status));
     }
@@ -103,49 +73,36 @@ pub(super) async fn trigger(api: &ApiContext, caller: &Caller, mut call: Trigger
 }
 
 /// Checks values against the declarations of a task.
-async fn check_params(
-    api: &ApiContext,
-    caller: &Caller,
-    task: &TaskRef,
-    values: &[(String, String)],
-) -> Result<(), ApiError> {
+async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String)]) -> Result<(), ApiError> {
     let view = api.replica.view();
-    let (task, _) = task_and_status(&view, reads::resolve_task(&view, &caller.access, task)?)?;
+    let (task, _) = task_and_status(&view, reads::resolve_task(&view, &api.caller.access, task)?)?;
     if task.spec.params.is_empty() && values.is_empty() {
         return Ok(());
     }
     let values = values.to_vec();
     let check = move || sched_proto::params::check_request(&task.spec, &values);
-    Ok(api.auth.effort.run(caller.principal, check).await??)
+    Ok(api.compute(check).await??)
 }
 
-pub(super) async fn retry(api: &ApiContext, caller: &Caller, mut call: RetryRequest) -> Result<RunReply, ApiError> {
+pub(super) async fn retry(api: &CallerApi, mut call: RetryRequest) -> Result<RunReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&propose(api, &asked, Command::Retry { run }).await?)
+    run_reply(&asked.propose(api, Command::Retry { run }).await?)
 }
 
-pub(super) async fn resolve_lost_run(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: ResolveRequest,
-) -> Result<RunReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
     let resolution = from_wire::lost_run_outcome(call.resolution)?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
-    run_reply(&propose(api, &asked, Command::Resolve { run, resolution }).await?)
+    run_reply(&asked.propose(api, Command::Resolve { run, resolution }).await?)
 }
 
 /// Sets the state's time back to leader time, which a majority's clocks confirm.
-pub(super) async fn reset_clock(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: ResetClockRequest,
-) -> Result<ResetClockReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
-    let Some(to) = api.leadership.term().and_then(|term| term.rewind_target(api)) else {
+pub(super) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) -> Result<ResetClockReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
+    let Some(to) = api.leadership.term().and_then(|term| term.rewind_target()) else {
         return Err(Rejection::wrong_state(
             "the time of the state",
             "not known to be ahead of the clocks of a majority",
@@ -154,118 +111,102 @@ pub(super) async fn reset_clock(
         .into());
     };
     tracing::warn!(%to, "state's time set back by an operator");
-    propose(api, &asked, Command::ResetClock { to }).await?;
+    asked.propose(api, Command::ResetClock { to }).await?;
     Ok(ResetClockReply { now_unix_ms: to.as_millis() })
 }
 
-pub(super) async fn cancel(api: &ApiContext, caller: &Caller, mut call: CancelRequest) -> Result<RunReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn cancel(api: &CallerApi, mut call: CancelRequest) -> Result<RunReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&propose(api, &asked, Command::Cancel { run }).await?)
+    run_reply(&asked.propose(api, Command::Cancel { run }).await?)
 }
 
-pub(super) async fn cancel_all(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: CancelAllRequest,
-) -> Result<CancelAllReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn cancel_all(api: &CallerApi, mut call: CancelAllRequest) -> Result<CancelAllReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let only_backfills = call.backfills;
-    let Reply::Runs(runs) = propose(api, &asked, Command::CancelAll { task, only_backfills }).await? else {
+    let Reply::Runs(runs) = asked.propose(api, Command::CancelAll { task, only_backfills }).await? else {
         return Err(key_reused_error());
     };
     let runs = runs.into_iter().map(to_wire::run_id).collect();
     Ok(CancelAllReply { runs })
 }
 
-pub(super) async fn pause(api: &ApiContext, caller: &Caller, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn pause(api: &CallerApi, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
     validate::validate_text("note", &call.note)?;
     let note = call.note;
-    let reply = propose(api, &asked, Command::Pause { task, until, note }).await?;
-    Ok(complete_task_reply(api, caller, task_reply(&reply)?).await)
+    let reply = asked.propose(api, Command::Pause { task, until, note }).await?;
+    Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
-pub(super) async fn shut_down_scheduler(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: ShutdownRequest,
-) -> Result<ShutdownReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn shut_down_scheduler(api: &CallerApi, mut call: ShutdownRequest) -> Result<ShutdownReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     validate::validate_text("message", &call.message)?;
-    propose(api, &asked, Command::Shutdown { message: call.message }).await?;
+    asked.propose(api, Command::Shutdown { message: call.message }).await?;
     Ok(ShutdownReply {})
 }
 
-pub(super) async fn start_scheduler(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: StartRequest,
-) -> Result<StartReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
-    propose(api, &asked, Command::Start).await?;
+pub(super) async fn start_scheduler(api: &CallerApi, mut call: StartRequest) -> Result<StartReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
+    asked.propose(api, Command::Start).await?;
     Ok(StartReply {})
 }
 
-pub(super) async fn drain_worker(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: DrainWorkerRequest,
-) -> Result<DrainWorkerReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn drain_worker(api: &CallerApi, mut call: DrainWorkerRequest) -> Result<DrainWorkerReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
     validate::validate_text("note", &call.note)?;
     let (worker, note) = (call.worker, call.note);
-    propose(api, &asked, Command::DrainWorker { worker, note }).await?;
+    asked.propose(api, Command::DrainWorker { worker, note }).await?;
     Ok(DrainWorkerReply {})
 }
 
 pub(super) async fn undrain_worker(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     mut call: UndrainWorkerRequest,
 ) -> Result<UndrainWorkerReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
-    propose(api, &asked, Command::UndrainWorker { worker: call.worker }).await?;
+    asked.propose(api, Command::UndrainWorker { worker: call.worker }).await?;
     Ok(UndrainWorkerReply {})
 }
 
 pub(super) async fn forget_worker(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     mut call: ForgetWorkerRequest,
 ) -> Result<ForgetWorkerReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
-    propose(api, &asked, Command::ForgetWorker { worker: call.worker }).await?;
+    asked.propose(api, Command::ForgetWorker { worker: call.worker }).await?;
     Ok(ForgetWorkerReply {})
 }
 
 /// Clears the spool in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues
 /// where the first one stopped.
-pub(super) async fn clear_spool(
+pub(super) async fn clear_spool(api: &CallerApi, mut call: ClearSpoolRequest) -> Result<ClearSpoolReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
+    let upto = api.metadata().spool_tail;
+    Ok(ClearSpoolReply { removed: propose_in_steps(api, asked, Command::ClearSpool { upto }).await? })
+}
+
+/// Repeats a bounded command until nothing is left, and returns the sum of its counts. Only the first step has the request key.
+pub(super) async fn propose_in_steps(
     api: &ApiContext,
-    caller: &Caller,
-    mut call: ClearSpoolRequest,
-) -> Result<ClearSpoolReply, ApiError> {
-    let mut asked = RequestContext::from_request(caller, &mut call)?;
-    let upto = state::read_counters_and_flags(&api.replica.view()).or_stop().spool_tail;
-    let mut removed = 0;
+    mut asked: RequestContext,
+    command: Command,
+) -> Result<u64, ApiError> {
+    let mut total = 0;
     loop {
-        let reply = propose(api, &asked, Command::ClearSpool { upto }).await;
+        let Reply::Count { count, more } = asked.propose(api, command.clone()).await? else {
+            return Err(key_reused_error());
+        };
         asked.key = None;
-        match reply? {
-            Reply::Count { count, more } => {
-                removed += count;
-                if !more {
-                    return Ok(ClearSpoolReply { removed });
-                }
-            }
-            _ => return Err(key_reused_error()),
+        total += count;
+        if !more {
+            return Ok(total);
         }
     }
 }
@@ -288,35 +229,34 @@ impl TaskSnapshot {
 }
 
 /// Returns a task as the caller may see it.
-pub(super) fn load_task(api: &ApiContext, caller: &Caller, task: &TaskRef) -> Result<TaskSnapshot, ApiError> {
+pub(super) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot, ApiError> {
     let view = &api.replica.view();
-    let id = reads::resolve_task(view, &caller.access, task)?;
+    let id = reads::resolve_task(view, &api.caller.access, task)?;
     let (task, status) = task_and_status(view, id)?;
-    let calendars = CalendarCache::default()
-        .get_or_compile(view, &*api.zones, &status.namespace, &status.bounds.calendars)
-        .or_stop();
+    let calendars = CalendarCache::default().for_task(view, &*api.zones, &status).or_stop();
     Ok(TaskSnapshot { id, task, status, calendars })
 }
 
 /// Computes and proposes a change. Retries if the task changed meanwhile. A repeated call computes nothing.
 pub(super) async fn propose_with_retry<T>(
-    api: &ApiContext,
-    (caller, asked): (&Caller, &RequestContext),
+    api: &CallerApi,
+    asked: &RequestContext,
     task: TaskRef,
-    (call, pinned): (Call, bool),
+    call: Call,
+    pinned: bool,
     on_wire: fn(&Reply) -> Result<T, ApiError>,
     compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
 ) -> Result<T, ApiError> {
     for _ in 0..TRIES_ON_CONFLICT_MAX {
-        if let Some(reply) = reply_for_repeated_request(&api.replica.view(), asked, call)? {
+        if let Some(reply) = asked.reply_for_repeated_request(&api.replica.view(), call)? {
             return on_wire(&reply);
         }
-        let seen = load_task(api, caller, &task)?;
+        let seen = load_task(api, &task)?;
         let now = api.leader_time().await?;
         let (compute, zones) = (compute.clone(), api.zones.clone());
         let work = move || compute(&zones, seen, now);
-        let command = api.auth.effort.run(caller.principal, work).await??;
-        match propose(api, asked, command).await {
+        let command = api.compute(work).await??;
+        match asked.propose(api, command).await {
             Err(ProposeError::Reject(Rejection::Conflict { .. })) if !pinned => {}
             result => return on_wire(&result?),
         }
@@ -324,23 +264,14 @@ pub(super) async fn propose_with_retry<T>(
     Err(status::overloaded("the task changes too often", 100).into())
 }
 
-pub(super) async fn reschedule_task(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: MoveRequest,
-) -> Result<TaskReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn reschedule_task(api: &CallerApi, mut call: MoveRequest) -> Result<TaskReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let start =
         call.start.ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
-    let reply = propose_with_retry(
-        api,
-        (caller, &asked),
-        task,
-        (Call::Move, pinned.is_some()),
-        task_reply,
-        move |zones, seen, now| {
+    let reply =
+        propose_with_retry(api, &asked, task, Call::Move, pinned.is_some(), task_reply, move |zones, seen, now| {
             let at = match start {
                 move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
                 move_request::Start::InMs(ms) => {
@@ -352,10 +283,9 @@ pub(super) async fn reschedule_task(
                 }
             };
             build_move_command(zones, seen, pinned, at, late_ok, now)
-        },
-    )
-    .await?;
-    Ok(complete_task_reply(api, caller, reply).await)
+        })
+        .await?;
+    Ok(complete_task_reply(api, reply).await)
 }
 
 /// Returns the command that moves a task's start.
@@ -394,36 +324,31 @@ fn build_move_command(
     Ok(Command::Move { task: TaskRef::Id(id), generation, schedule, next, due: seen.due_occurrences(zones, next, now) })
 }
 
-pub(super) async fn resume(api: &ApiContext, caller: &Caller, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let reply =
-        propose_with_retry(api, (caller, &asked), task, (Call::Resume, false), task_reply, |zones, seen, now| {
-            let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
-                Ok(recurrence) => {
-                    let mut due = Occurrences::new(&recurrence, &seen.calendars);
-                    let next = run_time_on_resume(&due, now);
-                    (next, missed_during_pause(&seen.status, &mut due, now))
-                }
-                // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
-                Err(_) => {
-                    let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
-                    (gave_up, None)
-                }
-            };
-            Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
-        })
-        .await?;
-    Ok(complete_task_reply(api, caller, reply).await)
+    let reply = propose_with_retry(api, &asked, task, Call::Resume, false, task_reply, |zones, seen, now| {
+        let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
+            Ok(recurrence) => {
+                let mut due = Occurrences::new(&recurrence, &seen.calendars);
+                let next = run_time_on_resume(&due, now);
+                (next, missed_during_pause(&seen.status, &mut due, now))
+            }
+            // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
+            Err(_) => {
+                let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
+                (gave_up, None)
+            }
+        };
+        Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
+    })
+    .await?;
+    Ok(complete_task_reply(api, reply).await)
 }
 
-pub(super) async fn backfill(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: BackfillRequest,
-) -> Result<BackfillReply, ApiError> {
+pub(super) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Result<BackfillReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let from = from_wire::instant("from", call.from_unix_ms)?;
     let to = from_wire::instant("to", call.to_unix_ms)?;
@@ -440,17 +365,17 @@ pub(super) async fn backfill(
         })
     };
     if !call.dry_run {
-        return propose_with_retry(api, (caller, &asked), task, (Call::Backfill, false), on_wire, compute).await;
+        return propose_with_retry(api, &asked, task, Call::Backfill, false, on_wire, compute).await;
     }
-    reads::read_barrier(api).await?;
+    api.read_barrier().await?;
     let now = api.leader_time().await?;
-    let seen = load_task(api, caller, &task)?;
+    let seen = load_task(api, &task)?;
     let (view, zones) = (api.replica.view(), api.zones.clone());
     let work = move || -> Result<Reply, ApiError> {
         let item = asked.to_proposal_item(compute(&zones, seen, now)?);
         apply_to_staged_tables(&mut StagedView::new(&view), now, vec![item])
     };
-    let mut reply = on_wire(&api.auth.effort.run(caller.principal, work).await??)?;
+    let mut reply = on_wire(&api.compute(work).await??)?;
     for planned in &mut reply.runs {
         planned.run = None;
     }

@@ -1,11 +1,7 @@
 //! Channels of notifications. No call returns their addresses.
 
-use super::ApiContext;
 use super::access::secrets::{self, NewSecret};
-use super::changes::propose;
-use super::idempotency::RequestContext;
-use super::reads::read_barrier;
-use crate::auth::Caller;
+use super::{ApiContext, CallerApi};
 use crate::leader::notify::{Endpoint, check_relay, send_test};
 use crate::shared::StopOnFault;
 use crate::status::{self, ApiError};
@@ -19,15 +15,11 @@ use sched_core::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::tables::View;
 use sched_proto::v1;
 
-pub(super) async fn set(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: v1::SetChannelRequest,
-) -> Result<v1::Channel, ApiError> {
+pub(super) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Result<v1::Channel, ApiError> {
     // The hash of a request is stored, and would help to guess the address.
     let address = std::mem::take(&mut call.address);
-    let asked = RequestContext::from_request(caller, &mut call)?;
-    caller.access.check_call(Call::SetChannel, None)?;
+    let asked = api.take_request_key(&mut call)?;
+    api.caller.access.check_call(Call::SetChannel, None)?;
     let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
     let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
     let endpoint = check_endpoint(api, &address, format).map_err(|problem| Rejection::invalid("address", problem))?;
@@ -39,7 +31,7 @@ pub(super) async fn set(
         version,
         address,
     };
-    secrets::store(api, (asked, Call::SetChannel), &new, change).await?;
+    secrets::store(api, asked, Call::SetChannel, &new, change).await?;
     let view = api.replica.view();
     Ok(to_wire(&view, find(&view, &new.name)?))
 }
@@ -54,37 +46,26 @@ fn check_endpoint(api: &ApiContext, address: &str, format: Option<Format>) -> Re
 }
 
 pub(super) async fn delete(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     mut call: v1::DeleteChannelRequest,
 ) -> Result<v1::DeleteChannelReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     check_name(&call.name).map_err(|problem| Rejection::invalid("name", problem))?;
     let delete = AccessChange::DeleteChannel { name: call.name };
-    propose(api, &asked, Command::Access(Box::new(delete))).await?;
+    asked.propose(api, Command::Access(Box::new(delete))).await?;
     Ok(v1::DeleteChannelReply {})
 }
 
-pub(super) async fn test(
-    api: &ApiContext,
-    caller: &Caller,
-    call: v1::TestChannelRequest,
-) -> Result<v1::TestChannelReply, ApiError> {
-    read_barrier(api).await?;
-    let access = caller.authorize(&api.replica.view(), Call::TestChannel)?;
+pub(super) async fn test(api: &CallerApi, call: v1::TestChannelRequest) -> Result<v1::TestChannelReply, ApiError> {
+    api.read_barrier().await?;
+    let access = api.caller.authorize(&api.replica.view(), Call::TestChannel)?;
     let channel = find(&api.replica.view(), &call.name)?;
     let answer = send_test(api, &channel, &access.name).await;
     Ok(v1::TestChannelReply { accepted: answer.is_ok(), answer: answer.unwrap_or_else(|refusal| refusal) })
 }
 
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    _: v1::ListChannelsRequest,
-) -> Result<v1::ListChannelsReply, ApiError> {
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    caller.authorize(&view, Call::ListChannels)?;
+pub(super) async fn list(api: &CallerApi, _: v1::ListChannelsRequest) -> Result<v1::ListChannelsReply, ApiError> {
+    let (view, _) = api.read(Call::ListChannels).await?;
     let channels = Channel::read_all(&view).or_stop().into_iter();
     Ok(v1::ListChannelsReply { channels: channels.map(|channel| to_wire(&view, channel)).collect() })
 }

@@ -2,8 +2,7 @@
 
 use super::members::wait_for_member_contact;
 use super::overview::{forwarded_request, remote_leader_client};
-use super::{ApiContext, problems};
-use crate::auth::Caller;
+use super::{ApiContext, CallerApi, problems};
 use crate::health::{self, Snapshot};
 use crate::leader::{clocks, health_snapshot};
 use crate::shared::{StopOnFault, offload};
@@ -48,8 +47,7 @@ const DAY_MS: i64 = 86_400_000;
 const DISK_WARNING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
 
 pub(super) async fn check_cluster(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     metadata: &MetadataMap,
     call: CheckRequest,
 ) -> Result<CheckReply, Status> {
@@ -67,14 +65,14 @@ pub(super) async fn check_cluster(
             return Ok(CheckReply { findings: findings.worst_first(), ..reply });
         }
         let text = "the leader did not answer a check";
-        findings.error("quorum", text.to_owned(), "see the leader's log; try again");
-    } else if is_forwarded(metadata) && !api.replica.watch_role().borrow().leading {
-        return Err(status::from_propose_error(&sched_raft::ProposeError::NotLeader { leader: None }));
+        findings.add(Severity::Error, "quorum", text.to_owned(), "see the leader's log; try again");
+    } else if is_forwarded(metadata) && !api.is_leading() {
+        return Err(status::not_leader(None));
     }
     let snapshot = take_full_snapshot(api).await;
     check_disk(api, &mut findings);
     let view = api.replica.view();
-    let access = caller.authorize(&view, Call::Check)?;
+    let access = api.caller.authorize(&view, Call::Check)?;
     let sees_all = access.rights.namespaces.is_any();
     let meta = state::read_counters_and_flags(&view).or_stop();
     report_problems(api, &snapshot, &access, &mut findings);
@@ -123,18 +121,6 @@ impl Findings {
         self.0.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
         self.0
     }
-
-    fn error(&mut self, area: &str, text: String, advice: &str) {
-        self.add(Severity::Error, area, text, advice);
-    }
-
-    fn warn(&mut self, area: &str, text: String, advice: &str) {
-        self.add(Severity::Warning, area, text, advice);
-    }
-
-    fn note(&mut self, area: &str, text: String, advice: &str) {
-        self.add(Severity::Note, area, text, advice);
-    }
 }
 
 /// Returns a snapshot with the facts that take time to find out.
@@ -160,7 +146,7 @@ fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findi
         findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice());
     }
     if omitted > 0 {
-        findings.warn("problems", format!("{omitted} more problems are open"), "");
+        findings.add(Severity::Warning, "problems", format!("{omitted} more problems are open"), "");
     }
 }
 
@@ -176,13 +162,15 @@ fn check_disk(api: &ApiContext, findings: &mut Findings) {
                 "free disk space: a full disk stops the node, and new work is rejected unless a majority of the voters has its reserve",
             );
             if free < DISK_WARNING_BYTES.max(api.disk.reserve_bytes()) {
-                findings.warn("disk", text, advice);
+                findings.add(Severity::Warning, "disk", text, advice);
             }
             if stat.f_files > 0 && stat.f_favail < 1000 {
-                findings.warn("disk", format!("{path}: {} inodes free", stat.f_favail), advice);
+                findings.add(Severity::Warning, "disk", format!("{path}: {} inodes free", stat.f_favail), advice);
             }
         }
-        Err(e) => findings.warn("disk", format!("{path}: free space unknown: {e}"), "check the data folder"),
+        Err(e) => {
+            findings.add(Severity::Warning, "disk", format!("{path}: free space unknown: {e}"), "check the data folder")
+        }
     }
 }
 
@@ -222,12 +210,12 @@ fn check_runs(
         let text = format!("{} runs are LOST: their workers disappeared after the start", meta.lost);
         let advice =
             "find out the outcome of each (`schedcli runs --state lost`), then record it with `schedcli resolve`";
-        findings.warn("runs", text, advice);
+        findings.add(Severity::Warning, "runs", text, advice);
     }
     if meta.stale_reports > 0 && sees_all {
         let text = format!("{} reports in total had a stale token", meta.stale_reports);
         let advice = "these attempts may have overlapped with others; see stale_reports of the runs";
-        findings.note("runs", text, advice);
+        findings.add(Severity::Note, "runs", text, advice);
     }
     let (from, to) = keys::Running::all();
     let running = view.scan(Table::Running, &from, &to, CHECKED_RUNNING_RUNS_MAX)?;
@@ -326,10 +314,10 @@ fn check_calendars(
         };
         if end < now {
             let text = format!("calendar {name:?} in namespace {namespace:?} has had no closed days since {end}");
-            findings.error("calendars", text, advice);
+            findings.add(Severity::Error, "calendars", text, advice);
         } else if end.millis_since(now) < CALENDAR_END_WARNING_MS {
             let text = format!("calendar {name:?} in namespace {namespace:?} has no closed days after {end}");
-            findings.warn("calendars", text, advice);
+            findings.add(Severity::Warning, "calendars", text, advice);
         }
     }
     Ok(())
@@ -340,7 +328,7 @@ fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut F
     if meta.tasks + count_runs(meta) > CHECKED_RECORDS_MAX {
         let text = format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");
         let advice = "stop a follower and run `schednode check` on its data folder";
-        findings.note("invariant", text, advice);
+        findings.add(Severity::Note, "invariant", text, advice);
         return Ok(false);
     }
     let broken = sched_core::check::check(view)?;

@@ -1,10 +1,9 @@
 //! Updates and revisions of task definitions, deletion of history, and cluster settings.
 
-use super::changes::{TaskSnapshot, key_reused_error, propose, propose_with_retry, task_reply};
+use super::changes::{TaskSnapshot, key_reused_error, propose_with_retry, task_reply};
 use super::idempotency::RequestContext;
 use super::submit::jitter_seed;
-use super::{ApiContext, reads, redact, warnings};
-use crate::auth::Caller;
+use super::{CallerApi, reads, redact, warnings};
 use crate::calendars::CalendarCache;
 use crate::rules::check_task;
 use crate::shared::{StopOnFault, offload};
@@ -33,22 +32,21 @@ use sched_proto::v1::{
 /// Index entries of ended runs read per round.
 const INDEX_READS_PER_ROUND_MAX: usize = 4096;
 
-pub(super) async fn update(api: &ApiContext, caller: &Caller, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task.clone())?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
         return Err(Rejection::invalid("generation", problem).into());
     }
-    let basis = UpdateContext::read(api, caller, call.spec.as_ref())?;
+    let basis = UpdateContext::read(api, call.spec.as_ref())?;
     let by = asked.clone();
-    let reply =
-        propose_with_retry(api, (caller, &asked), task, (Call::Update, true), task_reply, move |zones, seen, now| {
-            basis.build_update_command(zones, seen, &call, &by, now)
-        })
-        .await?;
+    let reply = propose_with_retry(api, &asked, task, Call::Update, true, task_reply, move |zones, seen, now| {
+        basis.build_update_command(zones, seen, &call, &by, now)
+    })
+    .await?;
     let warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
-    Ok(reads::complete_task_reply(api, caller, TaskReply { warnings, ..reply }).await)
+    Ok(reads::complete_task_reply(api, TaskReply { warnings, ..reply }).await)
 }
 
 /// What the leader needs to know to settle a new definition.
@@ -62,12 +60,12 @@ pub(super) struct UpdateContext {
 }
 
 impl UpdateContext {
-    pub(super) fn read(api: &ApiContext, caller: &Caller, spec: Option<&v1::TaskSpec>) -> Result<Self, ApiError> {
+    pub(super) fn read(api: &CallerApi, spec: Option<&v1::TaskSpec>) -> Result<Self, ApiError> {
         let view = api.replica.view();
         // The name is a placeholder; only the namespace is used.
         let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
         let (namespace, _) = from_wire::calendar_name(namespace, "any".to_owned())?;
-        caller.access.check_call(Call::Update, Some(&namespace))?;
+        api.caller.access.check_call(Call::Update, Some(&namespace))?;
         let bounds = spec.and_then(|spec| spec.bounds.as_ref());
         let names = bounds.map_or(&[][..], |bounds| &bounds.calendars);
         let names = &names[..names.len().min(TASK_CALENDARS_MAX)];
@@ -149,14 +147,11 @@ fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpe
 }
 
 pub(super) async fn list_revisions(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     call: v1::ListRevisionsRequest,
 ) -> Result<v1::ListRevisionsReply, ApiError> {
     let task = from_wire::task_ref(call.task)?;
-    reads::read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ListRevisions)?;
+    let (view, access) = api.read(Call::ListRevisions).await?;
     let id = reads::resolve_task(&view, &access, &task)?;
     let (current, _) = reads::task_and_status(&view, id)?;
     let earlier = read_revisions(&view, id, &current).or_stop();
@@ -181,18 +176,17 @@ pub(super) async fn list_revisions(
 /// Deletes in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues where the
 /// first one stopped.
 pub(super) async fn delete_history(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     mut call: DeleteHistoryRequest,
 ) -> Result<DeleteHistoryReply, ApiError> {
-    let mut asked = RequestContext::from_request(caller, &mut call)?;
+    let mut asked = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
     let outcomes = outcomes_for_state(call.state)?;
     let before = before.unwrap_or(Timestamp::MAX);
     // Delete ledger lines only together with runs of all outcomes: lines about missed and skipped occurrences have no outcome.
     let mut lines_before = (outcomes.len() == 2).then_some(before);
-    let id = reads::resolve_task(&api.replica.view(), &caller.access, &task)?;
+    let id = reads::resolve_task(&api.replica.view(), &api.caller.access, &task)?;
     let mut scan = HistoryScan { task: id, outcomes, before, from: None };
     let mut reply = DeleteHistoryReply::default();
     loop {
@@ -202,7 +196,7 @@ pub(super) async fn delete_history(
         let is_last = scan.outcomes.is_empty();
         if !runs.is_empty() || asked.key.is_some() {
             let command = Command::DeleteHistory { task: TaskRef::Id(id), runs, lines_before: lines_before.take() };
-            let done = propose(api, &asked, command).await;
+            let done = asked.propose(api, command).await;
             asked.key = None;
             match done? {
                 Reply::History { runs, lines } => {
@@ -275,26 +269,16 @@ impl HistoryScan {
     }
 }
 
-pub(super) async fn get_config(
-    api: &ApiContext,
-    caller: &Caller,
-    _: GetConfigRequest,
-) -> Result<ConfigReply, ApiError> {
-    reads::read_barrier(api).await?;
-    let view = api.replica.view();
-    caller.authorize(&view, Call::GetConfig)?;
+pub(super) async fn get_config(api: &CallerApi, _: GetConfigRequest) -> Result<ConfigReply, ApiError> {
+    let (view, _) = api.read(Call::GetConfig).await?;
     Ok(to_wire::config(&Config::read(&view).or_stop()))
 }
 
-pub(super) async fn set_config(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: SetConfigRequest,
-) -> Result<ConfigReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn set_config(api: &CallerApi, mut call: SetConfigRequest) -> Result<ConfigReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
     let command = Command::Configure { set: Box::new(set), unset };
-    let done = propose(api, &asked, command).await;
+    let done = asked.propose(api, command).await;
     let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
     for param in &call.set {
         tracing::info!(setting = param.key, value = param.value, "setting changed");

@@ -9,7 +9,6 @@ use crate::auth::origin::{self, CallSource};
 use crate::status;
 use http::{HeaderValue, Request, Response};
 use sched_core::call::{AnsweredBy, Call, ExpectedCallDuration};
-use sched_proto::convert;
 use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR, LEADER_ADDRESS_KEY, LOCAL_READ, UNCONFIRMED_READ};
 use sched_proto::v1::FailureKind;
 use sched_raft::{CommandOrigin, Leader, Role};
@@ -79,7 +78,7 @@ async fn admit_and_route(
     };
     let elsewhere = match place {
         AnsweredBy::AnyNode => None,
-        AnsweredBy::Leader if api.replica.watch_role().borrow().leading => None,
+        AnsweredBy::Leader if api.is_leading() => None,
         // Rare steps are boxed, because the state of each call is copied several times.
         AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
@@ -114,7 +113,7 @@ async fn find_leader(api: &ApiContext, forwarded: bool) -> Result<Option<Leader>
     }
     if forwarded {
         let address = role.leader.as_ref().map(|leader| leader.client_address.as_str());
-        return Err(convert::status_from_failure(&convert::not_leader(address)));
+        return Err(status::not_leader(address));
     }
     Ok(role.leader)
 }

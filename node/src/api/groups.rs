@@ -1,10 +1,8 @@
 //! The groups whose capacity is in use.
 
-use super::ApiContext;
+use super::CallerApi;
 use super::lists::{Page, page_size};
-use super::reads::read_barrier;
 use super::task_lists::{decode_cursor, encode_cursor};
-use crate::auth::Caller;
 use crate::shared::StopOnFault;
 use sched_core::StorageFault;
 use sched_core::access::Access;
@@ -14,16 +12,10 @@ use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
 
 /// Answers `ListGroups`.
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ListGroupsRequest,
-) -> Result<ListGroupsReply, Status> {
+pub(super) async fn list(api: &CallerApi, call: ListGroupsRequest) -> Result<ListGroupsReply, Status> {
     let limit = page_size(call.limit)?;
     let (_, after) = decode_cursor(&call.cursor)?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ListGroups)?;
+    let (view, access) = api.read(Call::ListGroups).await?;
     Ok(read_page(&view, &access, after, limit).or_stop())
 }
 

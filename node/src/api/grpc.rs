@@ -2,12 +2,9 @@
 //!
 //! These steps are plain function calls. As layers of a router, each would clone and box the services and futures behind it, for every call.
 
-use super::access::AccessApi;
-use super::maintenance::MaintenanceApi;
-use super::service::SchedulerApi;
+use super::service::Handlers;
 use super::{ApiContext, forwarding};
 use crate::auth;
-use crate::leader::WorkerGrpcService;
 use crate::shares::Pool;
 use axum::Router;
 use http::{Request, Response};
@@ -72,28 +69,29 @@ pub(crate) struct GrpcServices {
     short: Arc<Semaphore>,
     /// Limits the streams of workers that this node passes on. Each takes a connection, here and on the leader.
     relays: Arc<Semaphore>,
-    scheduler: SchedulerServer<SchedulerApi>,
-    access: AccessServer<AccessApi>,
-    maintenance: MaintenanceServer<MaintenanceApi>,
-    workers: WorkerGatewayServer<WorkerGrpcService>,
+    scheduler: SchedulerServer<Handlers>,
+    access: AccessServer<Handlers>,
+    maintenance: MaintenanceServer<Handlers>,
+    workers: WorkerGatewayServer<Handlers>,
 }
 
 impl GrpcServices {
     pub(crate) fn new(api: &Arc<ApiContext>, callers: AuthMode) -> Arc<Self> {
-        let long = Arc::new(Pool::new(api.config.calls_max as usize));
+        let long = Pool::new(api.config.calls_max as usize);
+        let handlers = Arc::new(Handlers { api: api.clone(), long, backups: Arc::new(Semaphore::new(1)) });
         Arc::new(Self {
             api: api.clone(),
             callers,
             short: Arc::new(Semaphore::new(api.config.calls_max as usize)),
             relays: Arc::new(Semaphore::new(api.config.connections_max.div_ceil(4) as usize)),
-            scheduler: SchedulerServer::new(SchedulerApi::new(api.clone(), long.clone()))
+            scheduler: SchedulerServer::from_arc(handlers.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
-            access: AccessServer::new(AccessApi::new(api.clone(), long.clone()))
+            access: AccessServer::from_arc(handlers.clone())
                 .max_decoding_message_size(MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(MESSAGE_BYTES_MAX),
-            maintenance: MaintenanceServer::new(MaintenanceApi::new(api.clone(), long)),
-            workers: WorkerGatewayServer::new(WorkerGrpcService::new(api.leadership.clone()))
+            maintenance: MaintenanceServer::from_arc(handlers.clone()),
+            workers: WorkerGatewayServer::from_arc(handlers)
                 .max_decoding_message_size(WORKER_MESSAGE_BYTES_MAX)
                 .max_encoding_message_size(WORKER_MESSAGE_BYTES_MAX),
         })

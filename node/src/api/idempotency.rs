@@ -1,13 +1,19 @@
 //! Who asks for a change, and how a repeated request is recognized.
 
-use crate::auth::Caller;
+use super::ApiContext;
+use crate::auth::{Caller, origin};
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
 use sched_core::access::Principal;
-use sched_core::command::{Command, CommandWithOrigin};
+use sched_core::call::Call;
+use sched_core::command::{Command, CommandWithOrigin, Reply, StoredReply};
 use sched_core::ids::RequestKey;
+use sched_core::tables::{Key, View, read_record};
 use sched_core::trace::TraceContext;
 use sched_core::{Rejection, hash};
 use sched_proto::convert::from_wire;
 use sched_proto::rpc::Rpc;
+use sched_raft::ProposeError;
 use std::net::IpAddr;
 
 /// Who asks for a change, and under which request key.
@@ -40,6 +46,27 @@ impl RequestContext {
     /// Returns the context of a call whose answer is not remembered.
     pub(super) fn without_key(caller: &Caller) -> Self {
         Self { principal: caller.principal, address: caller.address, trace: caller.trace, key: None, content: 0 }
+    }
+
+    pub(super) async fn propose(&self, api: &ApiContext, command: Command) -> Result<Reply, ProposeError> {
+        api.propose(origin::current(), vec![self.to_proposal_item(command)])
+            .await
+            .pop()
+            .unwrap_or(Err(ProposeError::Stopped))
+    }
+
+    /// Returns the stored reply to an earlier call with the same request key.
+    pub(super) fn stored_reply(&self, view: &impl View) -> Option<StoredReply> {
+        let key = Key::request(self.key.as_ref()?, self.principal.request_key_owner_id());
+        read_record(view, &key).or_stop()
+    }
+
+    /// Returns the reply to an earlier call with the same request key.
+    ///
+    /// # Errors
+    /// The key was used for another call, or for other content.
+    pub(super) fn reply_for_repeated_request(&self, view: &impl View, call: Call) -> Result<Option<Reply>, ApiError> {
+        Ok(self.stored_reply(view).map(|known| known.into_matching_reply(call, self.content)).transpose()?)
     }
 
     /// Returns the command as it is proposed.

@@ -1,13 +1,13 @@
 //! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
 
-use super::reads::{find_run, progress, read_barrier, resolve_task};
+use super::reads::{find_run, optional_task, progress, resolve_task};
 use super::task_lists::Filter;
-use super::{ApiContext, redact};
-use crate::auth::Caller;
+use super::{CallerApi, redact};
 use crate::clock::Clock;
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, decode_run_id};
 use crate::status;
+use crate::status::ApiError;
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
@@ -15,13 +15,12 @@ use sched_core::run::Run;
 use sched_core::tables::{Key, Table, View, keys};
 use sched_core::task::RunOutcome;
 use sched_core::text::hex;
-use sched_core::{StorageFault, Timestamp};
+use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::{CURSOR_BYTES_MAX, PAGE_ITEMS_DEFAULT, PAGE_ITEMS_MAX};
 use sched_proto::v1::{self, ListRunsReply, ListRunsRequest, RunState, ShowSpoolReply, ShowSpoolRequest};
 use std::collections::HashMap;
-use std::collections::hash_map::Entry;
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Status;
@@ -55,9 +54,8 @@ fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
 }
 
 /// Reads an instant that may be absent.
-pub(super) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Status> {
-    let instant = unix_ms.map(|ms| from_wire::instant(field, ms)).transpose();
-    instant.map_err(|e| status::from_reject(&e))
+pub(super) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Rejection> {
+    unix_ms.map(|ms| from_wire::instant(field, ms)).transpose()
 }
 
 /// Time limit of a search for records that match a filter.
@@ -230,21 +228,16 @@ fn scan_runs_held_by_worker(
     Ok(found)
 }
 
-pub(super) async fn list_runs(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ListRunsRequest,
-) -> Result<ListRunsReply, Status> {
+pub(super) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<ListRunsReply, ApiError> {
     let limit = page_size(call.limit)?;
     let mut states = Vec::new();
     for number in call.states {
         match RunState::try_from(number) {
             Ok(state) if state != RunState::Unspecified => states.push(state),
-            _ => return Err(status::invalid_field("states", format!("{number} is not a run state"))),
+            _ => return Err(status::invalid_field("states", format!("{number} is not a run state")).into()),
         }
     }
-    let task =
-        call.task.map(|task| from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))).transpose()?;
+    let task = optional_task(call.task)?;
     let filter = RunFilter {
         states,
         since: parse_optional_instant("since", call.since_unix_ms)?,
@@ -252,23 +245,17 @@ pub(super) async fn list_runs(
         tasks: Filter::new(call.namespace, call.labels, "")?,
         worker: call.worker,
         queue: call.queue,
-        parent: call
-            .parent
-            .map(|parent| from_wire::run_id(Some(parent)))
-            .transpose()
-            .map_err(|e| status::from_reject(&e))?,
+        parent: call.parent.map(|parent| from_wire::run_id(Some(parent))).transpose()?,
     };
     if call.cursor.len() > CURSOR_BYTES_MAX {
-        return Err(bad_cursor());
+        return Err(bad_cursor().into());
     }
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ListRuns)?;
+    let (view, access) = api.read(Call::ListRuns).await?;
     filter.tasks.check_access(&access, Call::ListRuns)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let parent = filter.parent.map(|id| find_run(&view, &access, id)).transpose()?;
     if parent.as_ref().zip(task).is_some_and(|(parent, task)| parent.id.task != task) {
-        return Err(status::invalid_field("parent", "is a run of another task; omit the task"));
+        return Err(status::invalid_field("parent", "is a run of another task; omit the task").into());
     }
     let term = api.leadership.term();
     let sessions = api.replica.view();
@@ -284,12 +271,12 @@ pub(super) async fn list_runs(
     };
     if let Some(parent) = parent {
         let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
-        return offload(move || list_children(&view, &parent, &filter, first, limit, shown).or_stop()).await;
+        return Ok(offload(move || list_children(&view, &parent, &filter, first, limit, shown).or_stop()).await?);
     }
     match task {
         Some(id) => {
             let below = parse_numeric_cursor(&call.cursor)?.unwrap_or(u64::MAX);
-            offload(move || list_task_runs(&view, id, &filter, below, limit, shown).or_stop()).await
+            Ok(offload(move || list_task_runs(&view, id, &filter, below, limit, shown).or_stop()).await?)
         }
         None => {
             let mut below = decode_cursor(&call.cursor)?;
@@ -298,7 +285,7 @@ pub(super) async fn list_runs(
             {
                 below = position_at(until);
             }
-            offload(move || list_all_runs(&view, &filter, below, limit, shown).or_stop()).await
+            Ok(offload(move || list_all_runs(&view, &filter, below, limit, shown).or_stop()).await?)
         }
     }
 }
@@ -312,8 +299,7 @@ fn list_children(
     limit: usize,
     shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
 ) -> Result<ListRunsReply, StorageFault> {
-    let mut tasks = HashMap::new();
-    let of_task = cached_task_info(view, &mut tasks, parent.id.task, &filter.tasks)?;
+    let of_task = task_info(view, parent.id.task, &filter.tasks)?;
     let (mut page, mut cursor) = (Page::new(limit), String::new());
     for number in parent.children.unwrap_or_default().numbers().filter(|number| *number >= first) {
         if page.is_full() {
@@ -321,7 +307,7 @@ fn list_children(
             break;
         }
         if let Some(run) = state::read_run(view, RunId::new(parent.id.task, number))?.filter(|run| filter.matches(run))
-            && let Some(shown) = of_task.and_then(|of_task| shown(&run, of_task))
+            && let Some(shown) = of_task.as_ref().and_then(|of_task| shown(&run, of_task))
         {
             page.push(shown);
         }
@@ -338,8 +324,7 @@ fn list_task_runs(
     limit: usize,
     shown: impl Fn(&Run, &RunTaskInfo) -> Option<v1::Run>,
 ) -> Result<ListRunsReply, StorageFault> {
-    let mut tasks = HashMap::new();
-    let of_task = cached_task_info(view, &mut tasks, task, &filter.tasks)?;
+    let of_task = task_info(view, task, &filter.tasks)?;
     let mut page = Page::new(limit);
     let (mut below, mut cursor) = (below, String::new());
     let (from, _) = Key::task_runs_range(task, 0);
@@ -363,7 +348,7 @@ fn list_task_runs(
                 continue 'pages;
             }
             if let Some(run) = run.filter(|run| filter.matches(run))
-                && let Some(of_task) = of_task
+                && let Some(of_task) = &of_task
                 && let Some(shown) = shown(&run, of_task)
             {
                 page.push(shown);
@@ -396,7 +381,8 @@ fn list_all_runs(
             }
             page.read += 1;
             if let Some(run) = state::read_run(view, id)?.filter(|run| filter.matches(run))
-                && let Some(of_task) = cached_task_info(view, &mut tasks, id.task, &filter.tasks)?
+                && let Some(of_task) =
+                    tasks.entry(id.task).or_insert_with(|| task_info(view, id.task, &filter.tasks).or_stop())
                 && let Some(shown) = shown(&run, of_task)
             {
                 page.push(shown);
@@ -411,37 +397,22 @@ fn list_all_runs(
 }
 
 /// Returns what runs show of their task, unless the filter leaves it out. Of a deleted task, nothing is known.
-fn cached_task_info<'a>(
-    view: &impl View,
-    known: &'a mut HashMap<TaskId, Option<RunTaskInfo>>,
-    id: TaskId,
-    filter: &Filter,
-) -> Result<Option<&'a RunTaskInfo>, StorageFault> {
-    let of_task = match known.entry(id) {
-        Entry::Occupied(known) => known.into_mut(),
-        Entry::Vacant(new) => new.insert(match state::task(view, id)? {
-            Some(task) if !filter.matches(&task) => None,
-            Some(task) => {
-                Some(RunTaskInfo::from(&task.spec).with_usual_duration(state::read_task_status(view, id)?.as_ref()))
-            }
-            None => filter.matches_all().then(RunTaskInfo::default),
-        }),
-    };
-    Ok(of_task.as_ref())
+fn task_info(view: &impl View, id: TaskId, filter: &Filter) -> Result<Option<RunTaskInfo>, StorageFault> {
+    Ok(match state::task(view, id)? {
+        Some(task) if !filter.matches(&task) => None,
+        Some(task) => {
+            Some(RunTaskInfo::from(&task.spec).with_usual_duration(state::read_task_status(view, id)?.as_ref()))
+        }
+        None => filter.matches_all().then(RunTaskInfo::default),
+    })
 }
 
 // ---- spool ----
 
-pub(super) async fn show_spool(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ShowSpoolRequest,
-) -> Result<ShowSpoolReply, Status> {
+pub(super) async fn show_spool(api: &CallerApi, call: ShowSpoolRequest) -> Result<ShowSpoolReply, Status> {
     let limit = page_size(call.limit)?;
     let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ShowSpool)?;
+    let (view, access) = api.read(Call::ShowSpool).await?;
     offload(move || spool_page(&view, &access, first, limit).or_stop()).await
 }
 

@@ -1,8 +1,7 @@
 //! Output of runs. It is read from the worker that has it, through the leader, at the reader's pace.
 
-use super::ApiContext;
-use super::reads::{find_run, read_barrier};
-use crate::auth::Caller;
+use super::CallerApi;
+use super::reads::find_run;
 use crate::leader::OutputError;
 use crate::shared::StopOnFault;
 use crate::shares::Place;
@@ -20,7 +19,6 @@ use sched_proto::v1::{FailureKind, LogsChunk, LogsRequest};
 use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus};
 use std::collections::VecDeque;
 use std::pin::pin;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
@@ -44,8 +42,7 @@ type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 
 /// Reads the output of an attempt. `permit` is held until the reader or the output ends.
 pub(super) async fn stream_attempt_output(
-    api: Arc<ApiContext>,
-    caller: Caller,
+    api: CallerApi,
     call: LogsRequest,
     permit: Place,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
@@ -53,9 +50,7 @@ pub(super) async fn stream_attempt_output(
     if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {
         return Err(status::invalid_field("tail", format!("{tail}; expected at most {TAIL_BYTES_MAX}")));
     }
-    read_barrier(&api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::Logs)?;
+    let (view, access) = api.read(Call::Logs).await?;
     let run = find_run(&view, &access, id)?;
     drop(view);
     if run.is_parent() && run.attempts_count == 0 {
@@ -90,7 +85,7 @@ pub(super) async fn stream_attempt_output(
 }
 
 struct Reader {
-    api: Arc<ApiContext>,
+    api: CallerApi,
     /// What the caller may see. The gate ends the stream when the caller loses the right to it.
     access: Access,
     id: RunId,

@@ -1,17 +1,13 @@
 //! The gRPC service for backups and upgrades.
 
-use super::ApiContext;
-use super::changes::propose;
-use super::idempotency::RequestContext;
+use super::CallerApi;
 use super::overview::forwarded_request;
-use super::service::{RpcResult, admit_long_call};
-use crate::auth::{Caller, end_stream_on_revocation, split_request};
+use super::service::{Handlers, RpcResult};
+use crate::auth::{end_stream_on_revocation, split_request};
 use crate::backup::{self, ChunkStream};
 use crate::leader::upgrade::highest_common_feature_level;
-use crate::shared::StopOnFault;
-use crate::shares::Pool;
+use crate::status;
 use crate::status::ApiError;
-use crate::{state, status};
 use futures::StreamExt;
 use sched_core::Rejection;
 use sched_core::call::Call;
@@ -21,33 +17,15 @@ use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::maintenance_server::Maintenance;
 use sched_proto::v1::{BackupRequest, UpgradeReply, UpgradeRequest};
 use sched_raft::ProposeError;
-use std::sync::Arc;
-use tokio::sync::Semaphore;
 use tonic::{Request, Response};
 
-/// The maintenance service, called after leader forwarding.
-pub(super) struct MaintenanceApi {
-    api: Arc<ApiContext>,
-    long: Arc<Pool>,
-    /// Allows one backup at a time, because each keeps files on disk that the tables no longer need.
-    copies: Arc<Semaphore>,
-}
-
-impl MaintenanceApi {
-    /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Pool>) -> Self {
-        let copies = Arc::new(Semaphore::new(1));
-        Self { api, long, copies }
-    }
-}
-
 #[tonic::async_trait]
-impl Maintenance for MaintenanceApi {
+impl Maintenance for Handlers {
     type BackupStream = ChunkStream;
 
     async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
-        let permit = admit_long_call(&self.api, &self.long)?;
-        let only = self.copies.clone().try_acquire_owned();
+        let permit = self.admit_long_call()?;
+        let only = self.backups.clone().try_acquire_owned();
         let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
         let metadata = request.metadata().clone();
         let (caller, call) = split_request(request)?;
@@ -65,37 +43,33 @@ impl Maintenance for MaintenanceApi {
     }
 
     async fn upgrade(&self, request: Request<UpgradeRequest>) -> RpcResult<UpgradeReply> {
-        let (caller, call) = split_request(request)?;
-        Ok(Response::new(raise_feature_level(&self.api, &caller, call).await?))
+        let (api, call) = self.split(request)?;
+        Ok(Response::new(raise_feature_level(&api, call).await?))
     }
 }
 
 /// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
-async fn raise_feature_level(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: UpgradeRequest,
-) -> Result<UpgradeReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let Some(term) = api.leadership.term() else {
         return Err(ProposeError::NotLeader { leader: None }.into());
     };
-    let current = state::read_counters_and_flags(&api.replica.view()).or_stop().level;
+    let current = api.metadata().level;
     let already = UpgradeReply { level: current, raised: false };
     // There is no higher level, whatever the members answer.
     if current >= SUPPORTED_FEATURE_LEVEL_MAX {
         return Ok(already);
     }
-    let level = highest_common_feature_level(api, &term).map_err(|silent| {
-        status::from_reject(&Rejection::wrong_state(
+    let level = highest_common_feature_level(&term).map_err(|silent| {
+        Rejection::wrong_state(
             "the cluster",
             format!("waiting for nodes that do not answer: {}", silent.join(", ")),
-            "start them with the new release, or remove them",
-        ))
+            "start them with the new release, or removethem",
+        )
     })?;
     if level <= current {
         return Ok(already);
     }
-    propose(api, &asked, Command::Upgrade { level, now: true }).await?;
+    asked.propose(api, Command::Upgrade { level, now: true }).await?;
     Ok(UpgradeReply { level, raised: true })
 }

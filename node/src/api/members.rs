@@ -1,20 +1,18 @@
 //! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would cost the quorum are
 //! rejected.
 
-use super::ApiContext;
-use crate::auth::Caller;
+use super::{ApiContext, CallerApi};
 use crate::status;
+use crate::status::ApiError;
 use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
 use sched_core::call::Call;
 use sched_core::{NodeId, Rejection};
-use sched_proto::convert;
 use sched_proto::v1::change_members_request::Change;
-use sched_proto::v1::{ChangeMembersRequest, FailureKind, HandOver, ReplaceMember};
-use sched_raft::{Member, RaftError};
+use sched_proto::v1::{ChangeMembersRequest, HandOver, ReplaceMember};
+use sched_raft::Member;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
-use tonic::Status;
 
 /// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for an answer.
 const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,13 +35,9 @@ struct MembershipPlan {
 /// # Errors
 /// The change would cost the quorum or is invalid, or this node no longer leads. In the last case the client repeats the call at the new
 /// leader.
-pub(super) async fn change_membership(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ChangeMembersRequest,
-) -> Result<(), Status> {
+pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersRequest) -> Result<(), ApiError> {
     // A change of members is no command, so `apply` does not decide about it.
-    caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
+    api.caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
     let change = call.change.ok_or_else(|| {
         status::invalid_field("change", "none; expected promote, demote, remove, replace or hand_over")
     })?;
@@ -54,30 +48,30 @@ pub(super) async fn change_membership(
     if let Change::Replace(nodes) = change
         && !replica.is_joint_consensus()
     {
-        check_roles(&members, nodes).map_err(|reject| status::from_reject(&reject))?;
+        check_roles(&members, nodes)?;
     }
-    let steps = plan_change(&members, replica.node(), change).map_err(|reject| status::from_reject(&reject))?;
-    tracing::info!(?change, ?steps, by = caller.access.name, "changing the membership");
+    let steps = plan_change(&members, replica.node(), change)?;
+    tracing::info!(?change, ?steps, by = api.caller.access.name, "changing the membership");
     let only_hand_over = matches!(change, Change::HandOver(_));
     if steps.hand_over {
-        replica.transfer_leadership(HAND_OVER_TIMEOUT).await.map_err(|e| raft_error_status(&e))?;
+        replica.transfer_leadership(HAND_OVER_TIMEOUT).await?;
         if only_hand_over {
             return Ok(());
         }
         // The new leader does the rest. The client repeats the call there.
         let leader = api.remote_leader_address();
-        return Err(convert::status_from_failure(&convert::not_leader(leader.as_deref())));
+        return Err(status::not_leader(leader.as_deref()).into());
     }
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
         if matches!(change, Change::Replace(_)) {
             // One change. Between two, a repeated call would look like one with swapped nodes.
-            return replica.replace_voters(voters).await.map_err(|e| raft_error_status(&e));
+            return Ok(replica.replace_voters(voters).await?);
         }
-        replica.change_voters(voters).await.map_err(|e| raft_error_status(&e))?;
+        replica.change_voters(voters).await?;
     }
     if let Some(node) = steps.leaves {
-        replica.remove(node).await.map_err(|e| raft_error_status(&e))?;
+        replica.remove(node).await?;
     }
     Ok(())
 }
@@ -98,23 +92,10 @@ fn is_new_leader(api: &ApiContext) -> bool {
         Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
         // If it leads, its duties are about to start.
         None => {
-            let role = api.replica.watch_role().borrow().clone();
+            let role = api.role();
             role.leader.is_some_and(|leader| leader.node == api.replica.node())
         }
     }
-}
-
-fn raft_error_status(error: &RaftError) -> Status {
-    let kind = match error {
-        RaftError::NotLeader { leader } => {
-            let address = leader.as_ref().map(|leader| leader.client_address.as_str());
-            return convert::status_from_failure(&convert::not_leader(address));
-        }
-        RaftError::Timeout { .. } => FailureKind::OutcomeUnknown,
-        RaftError::Stopped(_) => FailureKind::Stopping,
-        _ => FailureKind::WrongState,
-    };
-    status::failure(kind, error.to_string())
 }
 
 /// Plans the steps, given the members as the leader `this` sees them.
@@ -190,7 +171,7 @@ fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) ->
 
 fn find_member(members: &[Member], node: u64) -> Result<&Member, Rejection> {
     let found = members.iter().find(|member| member.node.0 == node);
-    found.ok_or_else(|| Rejection::NotFound { what: format!("node {node}") })
+    found.ok_or_else(|| Rejection::not_found(format!("node {node}")))
 }
 
 #[cfg(test)]

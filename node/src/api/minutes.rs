@@ -2,10 +2,8 @@
 //!
 //! The past is a short record for each minute. The future is computed from the schedules on request, and kept for a minute.
 
-use super::ApiContext;
-use super::reads::read_barrier;
 use super::timeline::{parse_range, upcoming_occurrences};
-use crate::auth::Caller;
+use super::{ApiContext, CallerApi};
 use crate::calendars::CalendarCache;
 use crate::clock::Clock;
 use crate::shared::{StopOnFault, offload};
@@ -59,15 +57,9 @@ struct ExpectedStarts {
 }
 
 /// Answers `Minutes`.
-pub(super) async fn list_minute_totals(
-    api: &ApiContext,
-    caller: &Caller,
-    call: MinutesRequest,
-) -> Result<MinutesReply, Status> {
+pub(super) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) -> Result<MinutesReply, Status> {
     let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    caller.authorize(&view, Call::Minutes)?;
+    let (view, _) = api.read(Call::Minutes).await?;
     let past = read_past_minutes(&view, from, to).or_stop();
     let now = api.clock.now();
     let ahead = if to > now { cached_expected_starts(api, now, to).await? } else { ExpectedStarts::default() };
@@ -149,9 +141,9 @@ fn compute_expected_starts(
                 continue;
             }
             let Some(task) = state::task(view, *id)? else { continue };
-            let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+            let closed = calendars.for_task(view, zones, status)?;
             let (found, more) =
-                upcoming_occurrences(zones, &closed, (&task, status), (now, to), COUNTED_STARTS_PER_TASK_MAX);
+                upcoming_occurrences(zones, &closed, &task, status, (now, to), COUNTED_STARTS_PER_TASK_MAX);
             counted += found.len();
             for at in &found {
                 *starts.entry(start_of_minute(*at)).or_default() += 1;

@@ -34,12 +34,20 @@ mod workers;
 pub(crate) use forwarding::has_one_message;
 pub(crate) use grpc::{AuthMode, GrpcServices, Service};
 
-use crate::auth::Authenticator;
+use crate::auth::origin::reads_skip_quorum_check;
+use crate::auth::{Authenticator, Caller};
 use crate::leader::Leadership;
 use crate::shared::SharedNodeState;
+use crate::status;
+use idempotency::RequestContext;
+use sched_core::Rejection;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_proto::rpc::Rpc;
+use sched_storage::StateView;
 use std::ops::Deref;
 use std::sync::Arc;
-use tonic::service::Routes;
+use tonic::Status;
 
 /// What the handlers of calls work with. It dereferences to the state that all layers share.
 pub(crate) struct ApiContext {
@@ -69,7 +77,44 @@ impl Deref for ApiContext {
     }
 }
 
-/// Returns the gRPC services for callers within this process, who are admins.
-pub(crate) fn in_process_grpc_services(api: &Arc<ApiContext>) -> Routes {
-    Routes::from(GrpcServices::new(api, AuthMode::WithinProcess).into_router())
+/// The API as one authenticated caller uses it, for one call. It dereferences to the [`ApiContext`].
+struct CallerApi {
+    api: Arc<ApiContext>,
+    caller: Caller,
+}
+
+impl Deref for CallerApi {
+    type Target = ApiContext;
+
+    fn deref(&self) -> &ApiContext {
+        &self.api
+    }
+}
+
+impl CallerApi {
+    /// Waits until this node has applied everything acknowledged before the call, unless the caller takes the tables as they are.
+    async fn read_barrier(&self) -> Result<(), Status> {
+        if reads_skip_quorum_check() {
+            return Ok(());
+        }
+        self.replica.read_barrier().await.map_err(|e| status::no_quorum(&e))
+    }
+
+    /// Begins a linearizable read. Returns up-to-date tables, and the caller's rights according to those tables.
+    async fn read(&self, call: Call) -> Result<(StateView, Access), Status> {
+        self.read_barrier().await?;
+        let view = self.replica.view();
+        let access = self.caller.authorize(&view, call)?;
+        Ok((view, access))
+    }
+
+    /// Runs expensive work on another thread, when it is the caller's turn.
+    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, Status> {
+        self.auth.effort.run(self.caller.principal, work).await
+    }
+
+    /// Takes the request key out of a message, and returns the context under which its change is proposed.
+    fn take_request_key(&self, request: &mut impl Rpc) -> Result<RequestContext, Rejection> {
+        RequestContext::from_request(&self.caller, request)
+    }
 }

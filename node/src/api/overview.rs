@@ -1,15 +1,13 @@
 //! Status of the cluster and its nodes. The leader answers if it can, otherwise this node alone. The reply says whether a quorum confirmed
 //! it. The leader is asked with the caller's token, so it decides what the caller may see.
 
-use super::ApiContext;
 use super::members::wait_for_member_contact;
-use super::problems;
-use crate::auth::Caller;
+use super::{ApiContext, CallerApi, problems};
 use crate::auth::origin::reads_skip_quorum_check;
 use crate::channels::Channel;
 use crate::health::{self, Finding, MemberHealth, Snapshot};
 use crate::leader::health_snapshot;
-use crate::shared::{StopOnFault, cluster_id_hex};
+use crate::shared::StopOnFault;
 use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;
@@ -54,7 +52,7 @@ pub(super) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, mes
     request
 }
 
-pub(super) async fn status(api: &ApiContext, caller: &Caller, metadata: &MetadataMap) -> Result<StatusReply, Status> {
+pub(super) async fn status(api: &CallerApi, metadata: &MetadataMap) -> Result<StatusReply, Status> {
     let (mut is_for_client, mut confirmed) = (true, false);
     if !reads_skip_quorum_check() {
         if let Some(mut leader) = remote_leader_client(api, metadata) {
@@ -64,12 +62,12 @@ pub(super) async fn status(api: &ApiContext, caller: &Caller, metadata: &Metadat
             }
         }
         // A forwarded call asks for this node's own view, so do not wait for a quorum.
-        is_for_client = !is_forwarded(metadata) || api.replica.watch_role().borrow().leading;
+        is_for_client = !is_forwarded(metadata) || api.is_leading();
         confirmed = is_for_client && quorum_confirms_read(api).await;
         wait_for_member_contact(api).await;
     }
     let view = api.replica.view();
-    let access = caller.authorize(&view, Call::Status)?;
+    let access = api.caller.authorize(&view, Call::Status)?;
     let mut reply = local_status(api, &view, &access, confirmed);
     if is_for_client {
         problems::add_to_status(api, &mut reply, &view, &access).or_stop();
@@ -106,30 +104,42 @@ fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply 
 }
 
 fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
-    let role = api.replica.watch_role().borrow().clone();
+    let role = api.role();
     let meta = state::read_counters_and_flags(view).or_stop();
-    let spooled = meta.spool_len();
+
     let state = if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
     let reply = StatusReply {
         state: state.into(),
-        shutdown_message: meta.shutdown.unwrap_or_default(),
+        shutdown_message: meta.shutdown.clone().unwrap_or_default(),
         leader: role.leader.as_ref().map(|leader| leader.node.0),
         term: role.term,
         nodes: members(api, &role),
-        spooled,
+        confirmed,
+        node: api.replica.node().0,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        zone_data: api.zones.version().to_string(),
+        cluster: api.cluster_id(),
+        now_unix_ms: api.clock.now().as_millis(),
+        workers: u32::try_from(meta.sessions).unwrap_or(u32::MAX),
+        slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
+        refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
+        clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),
+        state_unix_ms: meta.now.as_millis(),
+        replica: Some(replica_state(view)),
+        counts_hidden: !access.rights.namespaces.is_any(),
+        ..StatusReply::default()
+    };
+    if reply.counts_hidden {
+        return reply;
+    }
+    // These numbers count all namespaces.
+    StatusReply {
+        spooled: meta.spool_len(),
         waiting: meta.waiting,
         ready: meta.ready,
         running: meta.running,
         failed: meta.failed,
         finished: meta.finished,
-        confirmed,
-        node: api.replica.node().0,
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        zone_data: api.zones.version().to_string(),
-        cluster: cluster_id_hex(&api.replica.watch_bootstrap_state().borrow()),
-        now_unix_ms: api.clock.now().as_millis(),
-        workers: u32::try_from(meta.sessions).unwrap_or(u32::MAX),
-        slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
         delayed: meta.delayed,
         lost: meta.lost,
         missed: meta.missed,
@@ -141,18 +151,11 @@ fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: 
             .buckets()
             .map(|(late_ms_max, runs)| LatenessBucket { late_ms_max, runs })
             .collect(),
-        refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
-        clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),
-        counts_hidden: false,
         failing: meta.failing,
         paused: meta.paused,
         tasks: meta.tasks,
-        state_unix_ms: meta.now.as_millis(),
-        problems: Vec::new(),
-        problems_omitted: 0,
-        replica: Some(replica_state(view)),
-    };
-    if access.rights.namespaces.is_any() { reply } else { without_cluster_wide_counts(reply) }
+        ..reply
+    }
 }
 
 fn replica_state(view: &impl View) -> ReplicaState {
@@ -166,29 +169,6 @@ fn replica_state(view: &impl View) -> ReplicaState {
     }
 }
 
-/// Removes the numbers that also count other namespaces.
-fn without_cluster_wide_counts(reply: StatusReply) -> StatusReply {
-    StatusReply {
-        spooled: 0,
-        waiting: 0,
-        ready: 0,
-        running: 0,
-        failed: 0,
-        finished: 0,
-        delayed: 0,
-        lost: 0,
-        missed: 0,
-        skipped: 0,
-        stale_reports: 0,
-        lateness: Vec::new(),
-        failing: 0,
-        paused: 0,
-        tasks: 0,
-        counts_hidden: true,
-        ..reply
-    }
-}
-
 pub(super) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
     if let Some(mut leader) = remote_leader_client(api, metadata) {
         let request = forwarded_request(api, metadata, NodesRequest {});
@@ -199,7 +179,7 @@ pub(super) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> Node
     }
     let confirmed = quorum_confirms_read(api).await;
     wait_for_member_contact(api).await;
-    let role = api.replica.watch_role().borrow().clone();
+    let role = api.role();
     NodesReply { nodes: members(api, &role), confirmed }
 }
 

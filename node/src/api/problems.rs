@@ -3,11 +3,8 @@
 //! It has the [open problems](sched_core::problem) of the state, and the [findings](crate::health) of this moment: those become alarms only
 //! after a while, and no alarm can be stored without a quorum.
 
-use super::ApiContext;
 use super::access::secrets::namespace_or_default;
-use super::changes::propose;
-use super::idempotency::RequestContext;
-use crate::auth::Caller;
+use super::{ApiContext, CallerApi};
 use crate::health::{self, Finding};
 use crate::leader::health_snapshot;
 use crate::state;
@@ -115,11 +112,10 @@ pub(super) fn add_to_status(
 }
 
 pub(super) async fn dismiss(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     mut call: v1::DismissProblemRequest,
 ) -> Result<v1::DismissProblemReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     let namespace = namespace_or_default(call.namespace);
     validate::validate_name("namespace", &namespace)?;
     validate::validate_text("problem", &call.id)?;
@@ -130,6 +126,6 @@ pub(super) async fn dismiss(
             format!("{given:?} is not an id that `schedcli status` shows, such as failing:12"),
         )
     })?;
-    propose(api, &asked, Command::DismissProblem(id)).await?;
+    asked.propose(api, Command::DismissProblem(id)).await?;
     Ok(v1::DismissProblemReply {})
 }

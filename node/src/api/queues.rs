@@ -1,13 +1,10 @@
 //! The list of [queues](sched_core::queue), and the retry or dismissal of their failed jobs.
 
-use super::ApiContext;
+use super::CallerApi;
 use super::access::secrets::namespace_or_default;
-use super::changes::{key_reused_error, propose};
-use super::idempotency::RequestContext;
+use super::changes::propose_in_steps;
 use super::lists::page_size;
-use super::reads::read_barrier;
 use super::task_lists::{Filter, decode_cursor, encode_cursor};
-use crate::auth::Caller;
 use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::status::ApiError;
@@ -16,22 +13,16 @@ use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::queue::{QueueCounts, is_application_queue};
 use sched_core::session::Session;
 use sched_core::tables::{Key, Table, View, decode_record, keys};
-use sched_core::{Command, Reply, StorageFault, validate};
+use sched_core::{Command, StorageFault, validate};
 use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueReply, SettleQueueRequest};
 use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Answers `ListQueues`.
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ListQueuesRequest,
-) -> Result<ListQueuesReply, Status> {
+pub(super) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<ListQueuesReply, Status> {
     let (limit, (_, after)) = (page_size(call.limit)?, decode_cursor(&call.cursor)?);
     let filter = Filter::new(call.namespace, BTreeMap::new(), "")?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ListQueues)?;
+    let (view, access) = api.read(Call::ListQueues).await?;
     filter.check_access(&access, Call::ListQueues)?;
     let mut namespaces = filter.namespaces_to_read(&access);
     // A token for some tasks learns nothing about the others.
@@ -107,28 +98,14 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
 }
 
 /// Answers `SettleQueue`. Only the first step has the request key.
-pub(super) async fn settle(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: SettleQueueRequest,
-) -> Result<SettleQueueReply, ApiError> {
-    let mut asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn settle(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let namespace = namespace_or_default(call.namespace);
     validate::validate_name("namespace", &namespace)?;
     validate::validate_name("queue", &call.queue)?;
     let until = api.leader_time().await?;
-    let mut jobs = 0;
-    loop {
-        let command =
-            Command::SettleQueue { namespace: namespace.clone(), queue: call.queue.clone(), retry: call.retry, until };
-        let Reply::Count { count, more } = propose(api, &asked, command).await? else {
-            return Err(key_reused_error());
-        };
-        (asked.key, jobs) = (None, jobs + count);
-        if !more {
-            return Ok(SettleQueueReply { jobs });
-        }
-    }
+    let command = Command::SettleQueue { namespace, queue: call.queue, retry: call.retry, until };
+    Ok(SettleQueueReply { jobs: propose_in_steps(api, asked, command).await? })
 }
 
 #[cfg(test)]

@@ -2,12 +2,12 @@
 //!
 //! The caller's rights are read from the same tables as the answer. Tasks and runs of other namespaces look like ones that do not exist.
 
-use super::{ApiContext, redact, warnings};
-use crate::auth::origin::reads_skip_quorum_check;
+use super::{ApiContext, CallerApi, redact, warnings};
 use crate::auth::{Caller, wait_for_revocation};
 use crate::calendars::{CalendarCache, compute_next_occurrence};
 use crate::leader::LeaderTerm;
 use crate::shared::{StopOnFault, offload};
+use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
@@ -38,14 +38,6 @@ use tonic::Status;
 /// Live runs of a task whose progress is part of its explanation.
 const EXPLAINED_RUNS_MAX: usize = 10;
 
-/// Waits until this node has applied everything acknowledged before the call, unless the caller takes the tables as they are.
-pub(super) async fn read_barrier(api: &ApiContext) -> Result<(), Status> {
-    if reads_skip_quorum_check() {
-        return Ok(());
-    }
-    api.replica.read_barrier().await.map_err(|e| status::no_quorum(&e))
-}
-
 /// Returns the id of an existing task that is given by id or name.
 pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
     if let TaskRef::Name { namespace, .. } = task {
@@ -70,7 +62,8 @@ pub(super) fn task_to_wire(
     view: &impl View,
     access: &Access,
     id: TaskId,
-    (task, status): (&Task, &TaskStatus),
+    task: &Task,
+    status: &TaskStatus,
 ) -> Result<v1::Task, StorageFault> {
     let mut shown = redact::redact_task(access, to_wire::task(id, task, status));
     shown.waiting = sched_core::explain::is_waiting(view, id, status)?;
@@ -117,11 +110,9 @@ pub(super) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progr
     term?.registry.progress(run.id, token, session)
 }
 
-pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskRequest) -> Result<GetTaskReply, Status> {
-    let task = from_wire::task_ref(call.task).map_err(|e| status::from_reject(&e))?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::GetTask)?;
+pub(super) async fn get_task(api: &CallerApi, call: GetTaskRequest) -> Result<GetTaskReply, ApiError> {
+    let task = from_wire::task_ref(call.task)?;
+    let (view, access) = api.read(Call::GetTask).await?;
     let id = resolve_task(&view, &access, &task)?;
     let (task, status) = task_and_status(&view, id)?;
     let (from, to) = keys::Ledger::with(id).all();
@@ -132,20 +123,17 @@ pub(super) async fn get_task(api: &ApiContext, caller: &Caller, call: GetTaskReq
         ledger.push(to_wire::ledger_line(&line));
     }
     let ahead = load_next_occurrence(api, id).await?;
-    let task = task_to_wire(&view, &access, id, (&task, &status)).or_stop();
+    let task = task_to_wire(&view, &access, id, &task, &status).or_stop();
     Ok(GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
 }
 
 pub(super) async fn list_outcomes(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     call: v1::ListOutcomesRequest,
-) -> Result<v1::ListOutcomesReply, Status> {
-    let task = from_wire::task_ref(call.task).map_err(|e| status::from_reject(&e))?;
+) -> Result<v1::ListOutcomesReply, ApiError> {
+    let task = from_wire::task_ref(call.task)?;
     let until = Timestamp::from_millis(call.before_unix_ms.unwrap_or(i64::MAX).saturating_sub(1));
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ListOutcomes)?;
+    let (view, access) = api.read(Call::ListOutcomes).await?;
     let id = resolve_task(&view, &access, &task)?;
     let list = sched_core::outcomes::list_outcomes(&view, id, until).or_stop();
     Ok(v1::ListOutcomesReply {
@@ -155,11 +143,9 @@ pub(super) async fn list_outcomes(
     })
 }
 
-pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunRequest) -> Result<GetRunReply, Status> {
-    let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::GetRun)?;
+pub(super) async fn get_run(api: &CallerApi, call: GetRunRequest) -> Result<GetRunReply, ApiError> {
+    let id = from_wire::run_id(call.run)?;
+    let (view, access) = api.read(Call::GetRun).await?;
     let run = find_run(&view, &access, id)?;
     let progress = progress(api.leadership.term().as_deref(), &run);
     Ok(GetRunReply {
@@ -169,17 +155,11 @@ pub(super) async fn get_run(api: &ApiContext, caller: &Caller, call: GetRunReque
     })
 }
 
-pub(super) async fn explain_task_or_run(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ExplainRequest,
-) -> Result<ExplainReply, Status> {
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::Explain)?;
+pub(super) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -> Result<ExplainReply, ApiError> {
+    let (view, access) = api.read(Call::Explain).await?;
     let (mut lines, runs) = match call.subject {
         Some(explain_request::Subject::Task(task)) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))?;
+            let task = from_wire::task_ref(Some(task))?;
             let id = resolve_task(&view, &access, &task)?;
             let ahead = load_next_occurrence(api, id).await?;
             let lines = explain::explain_task(&view, id, &ahead).or_stop();
@@ -191,12 +171,12 @@ pub(super) async fn explain_task_or_run(
             (lines, shown.map(|number| RunId::new(id, *number)).collect())
         }
         Some(explain_request::Subject::Run(run)) => {
-            let id = from_wire::run_id(Some(run)).map_err(|e| status::from_reject(&e))?;
+            let id = from_wire::run_id(Some(run))?;
             find_run(&view, &access, id)?;
             let lines = explain::explain_run(&view, id).or_stop();
             (lines.ok_or_else(|| status::not_found(format!("run {id}")))?, vec![id])
         }
-        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run")),
+        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run").into()),
     };
     let term = api.leadership.term();
     lines.extend(runs.into_iter().filter_map(|id| {
@@ -215,7 +195,7 @@ pub(super) fn read_task_with_next_occurrence(
 ) -> Result<v1::Task, Status> {
     let (task, status) = task_and_status(view, id)?;
     let ahead = compute_next_occurrence(view, zones, &mut CalendarCache::default(), &task, &status).or_stop();
-    Ok(with_next_occurrence(task_to_wire(view, access, id, (&task, &status)).or_stop(), ahead))
+    Ok(with_next_occurrence(task_to_wire(view, access, id, &task, &status).or_stop(), ahead))
 }
 
 async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurrenceFacts, Status> {
@@ -240,8 +220,9 @@ pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
 }
 
 /// Adds to the reply to a change what the state machine does not know or store: what a pause and calendars make of the next run, and the zone.
-pub(super) async fn complete_task_reply(api: &ApiContext, caller: &Caller, reply: TaskReply) -> TaskReply {
-    let (view, zones, access, id) = (api.replica.view(), api.zones.clone(), caller.access.clone(), TaskId(reply.id));
+pub(super) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
+    let (view, zones, access, id) =
+        (api.replica.view(), api.zones.clone(), api.caller.access.clone(), TaskId(reply.id));
     // The task was changed, even if it is gone by now.
     let Ok(Ok(task)) = offload(move || read_task_with_next_occurrence(&view, &zones, &access, id)).await else {
         return reply;
@@ -257,29 +238,24 @@ enum WaitTarget {
     Run(RunId),
 }
 
-pub(super) async fn wait_for_task_or_run(
-    api: &ApiContext,
-    caller: &Caller,
-    call: WaitRequest,
-) -> Result<WaitReply, Status> {
+pub(super) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> Result<WaitReply, ApiError> {
     if call.timeout_ms > WAIT_MS_MAX {
         return Err(status::invalid_field(
             "timeout_ms",
             format!("{}; expected at most {WAIT_MS_MAX}", call.timeout_ms),
-        ));
+        )
+        .into());
     }
     let until = Instant::now() + Duration::from_millis(call.timeout_ms);
-    read_barrier(api).await?;
+    api.read_barrier().await?;
     let subject = match call.subject {
         Some(wait_request::Subject::Task(task)) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))?;
+            let task = from_wire::task_ref(Some(task))?;
             let view = api.replica.view();
-            WaitTarget::Task(resolve_task(&view, &caller.authorize(&view, Call::Wait)?, &task)?)
+            WaitTarget::Task(resolve_task(&view, &api.caller.authorize(&view, Call::Wait)?, &task)?)
         }
-        Some(wait_request::Subject::Run(run)) => {
-            WaitTarget::Run(from_wire::run_id(Some(run)).map_err(|e| status::from_reject(&e))?)
-        }
-        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run")),
+        Some(wait_request::Subject::Run(run)) => WaitTarget::Run(from_wire::run_id(Some(run))?),
+        None => return Err(status::invalid_field("subject", "is absent; expected a task or a run").into()),
     };
     let watch = api.watchers.watch(match subject {
         WaitTarget::Task(task) => task,
@@ -288,20 +264,20 @@ pub(super) async fn wait_for_task_or_run(
     // Its result may be waiting for an entry.
     api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
-    let mut refused = pin!(wait_for_revocation(api, caller.principal, Call::Wait));
+    let mut refused = pin!(wait_for_revocation(api, api.caller.principal, Call::Wait));
     loop {
         // Enable this before reading the state, so that no change is missed.
         let mut changed = pin!(watch.changed());
         changed.as_mut().enable();
-        let reply = build_wait_reply(&api.replica.view(), caller, subject)?;
+        let reply = build_wait_reply(&api.replica.view(), &api.caller, subject)?;
         if reply.ended {
             return Ok(reply);
         }
         tokio::select! {
             () = &mut changed => {}
             () = &mut timer => return Ok(reply),
-            refusal = &mut refused => return Err(refusal),
-            () = api.stopping.cancelled() => return Err(status::node_stopping()),
+            refusal = &mut refused => return Err(refusal.into()),
+            () = api.stopping.cancelled() => return Err(status::node_stopping().into()),
         }
     }
 }
@@ -320,11 +296,15 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
             let run = state::read_run(view, newest).or_stop();
             Ok(WaitReply {
                 ended: status.state.is_ended(),
-                task: Some(task_to_wire(view, &access, id, (&task, &status)).or_stop()),
+                task: Some(task_to_wire(view, &access, id, &task, &status).or_stop()),
                 run: run.map(|run| {
                     redact::redact_run(&access, &run.namespace, to_wire::run(&run, &RunTaskInfo::from(&task.spec)))
                 }),
             })
         }
     }
+}
+
+pub(super) fn optional_task(task: Option<v1::TaskRef>) -> Result<Option<TaskRef>, Rejection> {
+    task.is_some().then(|| from_wire::task_ref(task)).transpose()
 }

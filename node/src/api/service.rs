@@ -1,59 +1,63 @@
 //! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
 
 use super::{
-    ApiContext, apply, apps, calendars, change_runs, changes, channels, check, definitions, groups, lists, logs,
-    members, minutes, overview, problems, queues, reads, submit, task_lists, timeline, watch, workers,
+    ApiContext, CallerApi, apply, apps, calendars, change_runs, changes, channels, check, definitions, groups, lists,
+    logs, members, minutes, overview, problems, queues, reads, submit, task_lists, timeline, watch, workers,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
+use crate::leader::{polls, serve_stream};
 use crate::shares::{Holder, Place, Pool};
 use crate::status;
-use futures::Stream;
+use futures::stream::BoxStream;
 use sched_core::call::Call;
 use sched_proto::metadata::FORWARDED_FOR;
 use sched_proto::v1::scheduler_server::Scheduler;
 use sched_proto::v1::*;
-use std::pin::Pin;
+use sched_proto::worker::worker_gateway_server::WorkerGateway;
+use sched_proto::worker::{FromWorker, PollReply, PollRequest, ToWorker};
 use std::sync::Arc;
-use tonic::{Request, Response, Status};
+use tokio::sync::Semaphore;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Request, Response, Status, Streaming};
 
-/// The scheduler service, called after leader forwarding.
-pub(super) struct SchedulerApi {
-    api: Arc<ApiContext>,
-    long: Arc<Pool>,
+/// Implements the gRPC services for clients and workers. Calls arrive here after leader forwarding.
+pub(super) struct Handlers {
+    pub(super) api: Arc<ApiContext>,
+    /// Limits the calls that last as long as the caller wants.
+    pub(super) long: Pool,
+    /// Allows one backup at a time, because each keeps files on disk that the tables no longer need.
+    pub(super) backups: Arc<Semaphore>,
 }
 
-impl SchedulerApi {
-    /// `long` limits the calls that last as long as the caller wants.
-    pub(super) fn new(api: Arc<ApiContext>, long: Arc<Pool>) -> Self {
-        Self { api, long }
+impl Handlers {
+    /// Splits a request into the API for its caller, and its message.
+    pub(super) fn split<T>(&self, request: Request<T>) -> Result<(CallerApi, T), Status> {
+        let (caller, message) = split_request(request)?;
+        Ok((CallerApi { api: self.api.clone(), caller }, message))
     }
 
-    fn acquire_long_call_permit(&self) -> Result<Place, Status> {
-        admit_long_call(&self.api, &self.long)
+    /// Admits a call that lasts as long as the caller wants. Each token has a share.
+    pub(super) fn admit_long_call(&self) -> Result<Place, Status> {
+        self.long.try_take(Holder(origin::current().0)).ok_or_else(|| {
+            self.api.counters.overloaded.add(1);
+            status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
+        })
     }
-}
-
-/// Admits a call that lasts as long as the caller wants. Each token has a share.
-pub(super) fn admit_long_call(api: &ApiContext, long: &Pool) -> Result<Place, Status> {
-    long.try_take(Holder(origin::current().0)).ok_or_else(|| {
-        api.counters.overloaded.add(1);
-        status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
-    })
 }
 
 pub(super) type RpcResult<T> = Result<Response<T>, Status>;
 
-/// Defines a service. A row is a call that one function answers: `call(Request) -> Reply = function;`. All other calls follow in full.
+/// Defines a service. A row is a call that one function answers: `call(Request) = function;`. All other calls follow in full.
 macro_rules! serve {
     ($service:ident for $api:ident {
-        $($call:ident($request:ident) -> $reply:ident = $($function:ident)::+;)*
+        $($call:ident($request:ident) = $($function:ident)::+;)*
     }
     $($others:tt)*) => {
         #[tonic::async_trait]
         impl $service for $api {
-            $(async fn $call(&self, request: Request<$request>) -> RpcResult<$reply> {
-                let (caller, request) = split_request(request)?;
-                Ok(Response::new($($function)::+(&self.api, &caller, request).await?))
+            $(async fn $call(&self, request: Request<$request>) -> RpcResult<<$request as sched_proto::rpc::Rpc>::Reply> {
+                let (api, request) = self.split(request)?;
+                Ok(Response::new($($function)::+(&api, request).await?))
             })*
             $($others)*
         }
@@ -62,80 +66,80 @@ macro_rules! serve {
 pub(super) use serve;
 
 serve! {
-    Scheduler for SchedulerApi {
-        submit(SubmitRequest) -> TaskReply = submit::submit_one;
-        submit_many(SubmitManyRequest) -> SubmitManyReply = submit::submit_many;
-        dequeue(DequeueRequest) -> TaskReply = changes::dequeue;
-        r#move(MoveRequest) -> TaskReply = changes::reschedule_task;
-        trigger(TriggerRequest) -> RunReply = changes::trigger;
-        retry(RetryRequest) -> RunReply = changes::retry;
-        resolve(ResolveRequest) -> RunReply = changes::resolve_lost_run;
-        reset_clock(ResetClockRequest) -> ResetClockReply = changes::reset_clock;
-        cancel(CancelRequest) -> RunReply = changes::cancel;
-        cancel_all(CancelAllRequest) -> CancelAllReply = changes::cancel_all;
-        change_runs(ChangeRunsRequest) -> ChangeRunsReply = change_runs::change_runs;
-        pause(PauseRequest) -> TaskReply = changes::pause;
-        resume(ResumeRequest) -> TaskReply = changes::resume;
-        backfill(BackfillRequest) -> BackfillReply = changes::backfill;
-        update(UpdateRequest) -> TaskReply = definitions::update;
-        apply(ApplyRequest) -> ApplyReply = apply::apply_task_definition;
-        apply_app(ApplyAppRequest) -> ApplyAppReply = apps::apply_app;
-        delete_history(DeleteHistoryRequest) -> DeleteHistoryReply = definitions::delete_history;
-        get_config(GetConfigRequest) -> ConfigReply = definitions::get_config;
-        set_config(SetConfigRequest) -> ConfigReply = definitions::set_config;
-        explain(ExplainRequest) -> ExplainReply = reads::explain_task_or_run;
-        get_task(GetTaskRequest) -> GetTaskReply = reads::get_task;
-        list_revisions(ListRevisionsRequest) -> ListRevisionsReply = definitions::list_revisions;
-        list_outcomes(ListOutcomesRequest) -> ListOutcomesReply = reads::list_outcomes;
-        list_tasks(ListTasksRequest) -> ListTasksReply = task_lists::list;
-        get_run(GetRunRequest) -> GetRunReply = reads::get_run;
-        list_runs(ListRunsRequest) -> ListRunsReply = lists::list_runs;
-        minutes(MinutesRequest) -> MinutesReply = minutes::list_minute_totals;
-        timeline(TimelineRequest) -> TimelineReply = timeline::read_timeline;
-        show_spool(ShowSpoolRequest) -> ShowSpoolReply = lists::show_spool;
-        clear_spool(ClearSpoolRequest) -> ClearSpoolReply = changes::clear_spool;
-        shutdown(ShutdownRequest) -> ShutdownReply = changes::shut_down_scheduler;
-        start(StartRequest) -> StartReply = changes::start_scheduler;
-        workers(WorkersRequest) -> WorkersReply = workers::list;
-        drain_worker(DrainWorkerRequest) -> DrainWorkerReply = changes::drain_worker;
-        undrain_worker(UndrainWorkerRequest) -> UndrainWorkerReply = changes::undrain_worker;
-        forget_worker(ForgetWorkerRequest) -> ForgetWorkerReply = changes::forget_worker;
-        set_calendar(SetCalendarRequest) -> SetCalendarReply = calendars::set;
-        delete_calendar(DeleteCalendarRequest) -> DeleteCalendarReply = calendars::delete;
-        get_calendar(GetCalendarRequest) -> GetCalendarReply = calendars::get;
-        list_calendars(ListCalendarsRequest) -> ListCalendarsReply = calendars::list;
-        list_groups(ListGroupsRequest) -> ListGroupsReply = groups::list;
-        list_queues(ListQueuesRequest) -> ListQueuesReply = queues::list;
-        settle_queue(SettleQueueRequest) -> SettleQueueReply = queues::settle;
-        set_channel(SetChannelRequest) -> Channel = channels::set;
-        delete_channel(DeleteChannelRequest) -> DeleteChannelReply = channels::delete;
-        test_channel(TestChannelRequest) -> TestChannelReply = channels::test;
-        list_channels(ListChannelsRequest) -> ListChannelsReply = channels::list;
-        dismiss_problem(DismissProblemRequest) -> DismissProblemReply = problems::dismiss;
+    Scheduler for Handlers {
+        submit(SubmitRequest) = submit::submit_one;
+        submit_many(SubmitManyRequest) = submit::submit_many;
+        dequeue(DequeueRequest) = changes::dequeue;
+        r#move(MoveRequest) = changes::reschedule_task;
+        trigger(TriggerRequest) = changes::trigger;
+        retry(RetryRequest) = changes::retry;
+        resolve(ResolveRequest) = changes::resolve_lost_run;
+        reset_clock(ResetClockRequest) = changes::reset_clock;
+        cancel(CancelRequest) = changes::cancel;
+        cancel_all(CancelAllRequest) = changes::cancel_all;
+        change_runs(ChangeRunsRequest) = change_runs::change_runs;
+        pause(PauseRequest) = changes::pause;
+        resume(ResumeRequest) = changes::resume;
+        backfill(BackfillRequest) = changes::backfill;
+        update(UpdateRequest) = definitions::update;
+        apply(ApplyRequest) = apply::apply_task_definition;
+        apply_app(ApplyAppRequest) = apps::apply_app;
+        delete_history(DeleteHistoryRequest) = definitions::delete_history;
+        get_config(GetConfigRequest) = definitions::get_config;
+        set_config(SetConfigRequest) = definitions::set_config;
+        explain(ExplainRequest) = reads::explain_task_or_run;
+        get_task(GetTaskRequest) = reads::get_task;
+        list_revisions(ListRevisionsRequest) = definitions::list_revisions;
+        list_outcomes(ListOutcomesRequest) = reads::list_outcomes;
+        list_tasks(ListTasksRequest) = task_lists::list;
+        get_run(GetRunRequest) = reads::get_run;
+        list_runs(ListRunsRequest) = lists::list_runs;
+        minutes(MinutesRequest) = minutes::list_minute_totals;
+        timeline(TimelineRequest) = timeline::read_timeline;
+        show_spool(ShowSpoolRequest) = lists::show_spool;
+        clear_spool(ClearSpoolRequest) = changes::clear_spool;
+        shutdown(ShutdownRequest) = changes::shut_down_scheduler;
+        start(StartRequest) = changes::start_scheduler;
+        workers(WorkersRequest) = workers::list;
+        drain_worker(DrainWorkerRequest) = changes::drain_worker;
+        undrain_worker(UndrainWorkerRequest) = changes::undrain_worker;
+        forget_worker(ForgetWorkerRequest) = changes::forget_worker;
+        set_calendar(SetCalendarRequest) = calendars::set;
+        delete_calendar(DeleteCalendarRequest) = calendars::delete;
+        get_calendar(GetCalendarRequest) = calendars::get;
+        list_calendars(ListCalendarsRequest) = calendars::list;
+        list_groups(ListGroupsRequest) = groups::list;
+        list_queues(ListQueuesRequest) = queues::list;
+        settle_queue(SettleQueueRequest) = queues::settle;
+        set_channel(SetChannelRequest) = channels::set;
+        delete_channel(DeleteChannelRequest) = channels::delete;
+        test_channel(TestChannelRequest) = channels::test;
+        list_channels(ListChannelsRequest) = channels::list;
+        dismiss_problem(DismissProblemRequest) = problems::dismiss;
     }
 
-    type LogsStream = Pin<Box<dyn Stream<Item = Result<LogsChunk, Status>> + Send>>;
-    type WatchStream = Pin<Box<dyn Stream<Item = Result<WatchEvent, Status>> + Send>>;
+    type LogsStream = BoxStream<'static, Result<LogsChunk, Status>>;
+    type WatchStream = BoxStream<'static, Result<WatchEvent, Status>>;
 
     async fn logs(&self, request: Request<LogsRequest>) -> RpcResult<Self::LogsStream> {
-        let permit = self.acquire_long_call_permit()?;
-        let (caller, call) = split_request(request)?;
-        let principal = caller.principal;
-        let answers = logs::stream_attempt_output(self.api.clone(), caller, call, permit).await?;
+        let permit = self.admit_long_call()?;
+        let (api, call) = self.split(request)?;
+        let principal = api.caller.principal;
+        let answers = logs::stream_attempt_output(api, call, permit).await?;
         let answers = end_stream_on_revocation(self.api.shared.clone(), principal, Call::Logs, answers);
         Ok(Response::new(Box::pin(answers)))
     }
 
     async fn wait(&self, request: Request<WaitRequest>) -> RpcResult<WaitReply> {
-        let _permit = self.acquire_long_call_permit()?;
-        let (caller, call) = split_request(request)?;
-        Ok(Response::new(reads::wait_for_task_or_run(&self.api, &caller, call).await?))
+        let _permit = self.admit_long_call()?;
+        let (api, call) = self.split(request)?;
+        Ok(Response::new(reads::wait_for_task_or_run(&api, call).await?))
     }
 
     async fn status(&self, request: Request<StatusRequest>) -> RpcResult<StatusReply> {
         let metadata = request.metadata().clone();
-        let (caller, _) = split_request(request)?;
-        Ok(Response::new(overview::status(&self.api, &caller, &metadata).await?))
+        let (api, _) = self.split(request)?;
+        Ok(Response::new(overview::status(&api, &metadata).await?))
     }
 
     async fn nodes(&self, request: Request<NodesRequest>) -> RpcResult<NodesReply> {
@@ -146,25 +150,40 @@ serve! {
 
     async fn check(&self, request: Request<CheckRequest>) -> RpcResult<CheckReply> {
         let metadata = request.metadata().clone();
-        let (caller, call) = split_request(request)?;
-        Ok(Response::new(check::check_cluster(&self.api, &caller, &metadata, call).await?))
+        let (api, call) = self.split(request)?;
+        Ok(Response::new(check::check_cluster(&api, &metadata, call).await?))
     }
 
     async fn change_members(&self, request: Request<ChangeMembersRequest>) -> RpcResult<NodesReply> {
         let mut metadata = request.metadata().clone();
-        let (caller, call) = split_request(request)?;
-        members::change_membership(&self.api, &caller, call).await?;
+        let (api, call) = self.split(request)?;
+        members::change_membership(&api, call).await?;
         // Another node may lead now, and knows more.
         metadata.remove(FORWARDED_FOR);
         Ok(Response::new(overview::list_nodes(&self.api, &metadata).await))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> RpcResult<Self::WatchStream> {
-        let permit = self.acquire_long_call_permit()?;
-        let (caller, call) = split_request(request)?;
-        let principal = caller.principal;
-        let events = watch::stream_events(self.api.clone(), caller, call, permit).await?;
+        let permit = self.admit_long_call()?;
+        let (api, call) = self.split(request)?;
+        let principal = api.caller.principal;
+        let events = watch::stream_events(api, call, permit).await?;
         let events = end_stream_on_revocation(self.api.shared.clone(), principal, Call::Watch, events);
         Ok(Response::new(Box::pin(events)))
+    }
+}
+
+#[tonic::async_trait]
+impl WorkerGateway for Handlers {
+    type ConnectStream = ReceiverStream<Result<ToWorker, Status>>;
+
+    async fn connect(&self, request: Request<Streaming<FromWorker>>) -> RpcResult<Self::ConnectStream> {
+        let (caller, inbound) = split_request(request)?;
+        Ok(Response::new(serve_stream(self.api.leadership.clone(), caller, inbound)))
+    }
+
+    async fn poll(&self, request: Request<PollRequest>) -> RpcResult<PollReply> {
+        let (caller, request) = split_request(request)?;
+        polls::answer(&self.api.leadership, caller, request).await.map(Response::new)
     }
 }

@@ -1,7 +1,7 @@
 //! Submission of tasks: one or several.
 
 use super::idempotency::RequestContext;
-use super::{ApiContext, warnings};
+use super::{ApiContext, CallerApi, warnings};
 use crate::auth::{Caller, origin};
 use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
@@ -39,8 +39,8 @@ enum AssignMode {
 }
 
 /// Submits one task.
-pub(super) async fn submit_one(api: &ApiContext, caller: &Caller, request: SubmitRequest) -> Result<TaskReply, Status> {
-    match submit_batch(api, caller, vec![request], AssignMode::Now).await.pop() {
+pub(super) async fn submit_one(api: &CallerApi, request: SubmitRequest) -> Result<TaskReply, Status> {
+    match submit_batch(api, vec![request], AssignMode::Now).await.pop() {
         Some(Ok(reply)) => Ok(reply),
         Some(Err(failure)) => Err(convert::status_from_failure(&failure)),
         None => Err(status::internal_error("a submit without a result")),
@@ -48,16 +48,12 @@ pub(super) async fn submit_one(api: &ApiContext, caller: &Caller, request: Submi
 }
 
 /// Submits several tasks, each of which is accepted or rejected separately.
-pub(super) async fn submit_many(
-    api: &ApiContext,
-    caller: &Caller,
-    request: SubmitManyRequest,
-) -> Result<SubmitManyReply, Status> {
+pub(super) async fn submit_many(api: &CallerApi, request: SubmitManyRequest) -> Result<SubmitManyReply, Status> {
     if request.items.len() > SUBMIT_MANY_ITEMS_MAX {
         let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
         return Err(status::invalid_field("items", problem));
     }
-    let results = submit_batch(api, caller, request.items, AssignMode::Later).await;
+    let results = submit_batch(api, request.items, AssignMode::Later).await;
     Ok(SubmitManyReply { results: results.into_iter().map(to_submit_result).collect() })
 }
 
@@ -71,8 +67,7 @@ fn to_submit_result(item: Result<TaskReply, Failure>) -> SubmitResult {
 
 /// Validates tasks, proposes the valid ones together, and returns one result per task, in order.
 async fn submit_batch(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     requests: Vec<SubmitRequest>,
     assign: AssignMode,
 ) -> Vec<Result<TaskReply, Failure>> {
@@ -81,7 +76,7 @@ async fn submit_batch(
     if let Err(full) = disk_guard::reject_if_disks_low(&api.leadership) {
         return vec![Err(convert::failure_from_reject(&full)); count];
     }
-    let Ok(requests) = read_documents(api, caller, requests).await else {
+    let Ok(requests) = read_documents(api, requests).await else {
         return vec![Err(task_preparation_failure()); count];
     };
     let now = if requests.iter().flatten().any(depends_on_time) {
@@ -93,7 +88,7 @@ async fn submit_batch(
         api.clock.now()
     };
     // The leader's tables contain everything acknowledged.
-    let basis = SubmitContext::new(api, caller, api.replica.shared_view(), now);
+    let basis = SubmitContext::new(api, api.replica.shared_view(), now);
     let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
     let mut calendars = CalendarCache::default();
     let shared = api.shared.clone();
@@ -108,7 +103,7 @@ async fn submit_batch(
         Ok::<_, Rejection>((item, warnings))
     };
     let prepared = if is_expensive {
-        match api.auth.effort.run_each(caller.principal, requests, prepare).await {
+        match api.auth.effort.run_each(api.caller.principal, requests, prepare).await {
             Ok(prepared) => prepared,
             Err(_) => return vec![Err(task_preparation_failure()); count],
         }
@@ -140,23 +135,18 @@ async fn submit_batch(
         })
         .collect();
     if !advised.is_empty() {
-        add_advice(api, caller, advised, &mut replies).await;
+        add_advice(api, advised, &mut replies).await;
     }
     replies
 }
 
 /// Adds the slower warnings to the replies at these positions. The tasks are accepted, so a failure here only loses warnings.
-async fn add_advice(
-    api: &ApiContext,
-    caller: &Caller,
-    positions: Vec<usize>,
-    replies: &mut [Result<TaskReply, Failure>],
-) {
+async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Result<TaskReply, Failure>]) {
     let tasks =
         positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
     let (leadership, view) = (api.leadership.clone(), api.replica.view());
     let advise = move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id).or_stop());
-    for (index, warnings) in api.auth.effort.run_each(caller.principal, tasks, advise).await.unwrap_or_default() {
+    for (index, warnings) in api.auth.effort.run_each(api.caller.principal, tasks, advise).await.unwrap_or_default() {
         if let Ok(reply) = &mut replies[index] {
             reply.warnings.extend(warnings);
         }
@@ -169,8 +159,7 @@ fn task_preparation_failure() -> Failure {
 
 /// Replaces the documents of requests with their tasks.
 async fn read_documents(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     requests: Vec<SubmitRequest>,
 ) -> Result<Vec<Result<SubmitRequest, Rejection>>, Status> {
     if requests.iter().all(|request| request.document.is_none()) {
@@ -192,7 +181,7 @@ async fn read_documents(
         }
         Ok(request)
     };
-    api.auth.effort.run_each(caller.principal, requests, read).await
+    api.auth.effort.run_each(api.caller.principal, requests, read).await
 }
 
 /// Returns the demands of a task whose run is ready as soon as it is accepted.
@@ -222,8 +211,7 @@ fn to_submit_reply(
 
 /// Whether a wrong clock would change the first run time or reject the task.
 fn depends_on_time(request: &SubmitRequest) -> bool {
-    let schedule = request.task.as_ref().and_then(|task| task.schedule.as_ref());
-    !matches!(schedule.and_then(|schedule| schedule.form.as_ref()), None | Some(Form::Now(_) | Form::Manual(_)))
+    !matches!(schedule_form(request), None | Some(Form::Now(_) | Form::Manual(_)))
 }
 
 /// Whether the first run time needs a search (rules, calendars), or the action has regular expressions or a template to check. Other tasks
@@ -238,8 +226,8 @@ fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
     if bounds.is_some_and(|bounds| !bounds.calendars.is_empty()) {
         return true;
     }
-    let schedule = request.task.as_ref().and_then(|task| task.schedule.as_ref());
-    matches!(schedule.and_then(|schedule| schedule.form.as_ref()), Some(Form::Cron(_) | Form::Rrule(_)))
+
+    matches!(schedule_form(request), Some(Form::Cron(_) | Form::Rrule(_)))
 }
 
 /// What the leader needs to know to settle the tasks of a caller.
@@ -253,9 +241,9 @@ pub(super) struct SubmitContext<V> {
 }
 
 impl<V: View> SubmitContext<V> {
-    pub(super) fn new(api: &ApiContext, caller: &Caller, view: V, now: Timestamp) -> Self {
+    pub(super) fn new(api: &CallerApi, view: V, now: Timestamp) -> Self {
         Self {
-            caller: caller.clone(),
+            caller: api.caller.clone(),
             now,
             defaults: Config::read(&view).or_stop().policy_defaults(),
             view,
@@ -313,6 +301,10 @@ pub(super) fn jitter_seed(name: Option<&str>, asked: &RequestContext) -> u64 {
         (None, None) => Vec::new(),
     };
     sched_core::hash::stable_hash(&bytes)
+}
+
+fn schedule_form(request: &SubmitRequest) -> Option<&Form> {
+    request.task.as_ref()?.schedule.as_ref()?.form.as_ref()
 }
 
 #[cfg(test)]

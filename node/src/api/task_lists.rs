@@ -1,14 +1,14 @@
 //! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the state
 //! QUEUED, which most tasks have.
 
-use super::ApiContext;
+use super::CallerApi;
 use super::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
-use super::reads::{read_barrier, task_to_wire, with_next_occurrence};
-use crate::auth::Caller;
+use super::reads::{task_to_wire, with_next_occurrence};
 use crate::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY, decode_run_id};
 use crate::status;
+use crate::status::ApiError;
 use crate::zones::SystemZones;
 use data_encoding::BASE64URL_NOPAD;
 use sched_core::access::Access;
@@ -34,12 +34,6 @@ use tonic::Status;
 const NAMES_READ_MAX: usize = 50_000;
 /// Index entries read at once.
 pub(super) const INDEX_PAGE_SIZE: usize = 1024;
-
-/// Whether a task has all of these labels.
-fn has_labels(task: &Task, labels: &BTreeMap<String, String>) -> bool {
-    let mut labels = labels.iter();
-    labels.all(|(label, value)| task.spec.labels.get(label) == Some(value))
-}
 
 /// Which tasks a list has: all that match each part. The default lets every task through.
 #[derive(Default)]
@@ -74,7 +68,7 @@ impl Filter {
         let namespace = self.namespace.as_ref();
         namespace.is_none_or(|namespace| *namespace == spec.namespace)
             && (self.matches_name(name) || spec.job_title().is_some_and(|title| self.matches_name(&title)))
-            && has_labels(task, &self.labels)
+            && self.labels.iter().all(|(label, value)| spec.labels.get(label) == Some(value))
     }
 
     fn matches_name(&self, name: &str) -> bool {
@@ -85,13 +79,8 @@ impl Filter {
     ///
     /// # Errors
     /// It has not.
-    pub(super) fn check_access(&self, access: &Access, call: Call) -> Result<(), Status> {
-        match &self.namespace {
-            Some(namespace) => {
-                access.check_call(call, Some(namespace)).map_err(|refusal| status::from_reject(&refusal))
-            }
-            None => Ok(()),
-        }
+    pub(super) fn check_access(&self, access: &Access, call: Call) -> Result<(), ApiError> {
+        self.namespace.iter().try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
     }
 
     /// Returns the namespaces to read one after the other; `None` stands for all at once.
@@ -306,8 +295,7 @@ pub(super) fn decode_cursor(cursor: &str) -> Result<Position, Status> {
         let (walk, key) = cursor.split_once('.')?;
         Some((walk.parse().ok()?, BASE64URL_NOPAD.decode(key.as_bytes()).ok()?))
     };
-    let position = Some(cursor).filter(|cursor| cursor.len() <= CURSOR_BYTES_MAX);
-    position.and_then(|_| read()).ok_or_else(bad_cursor)
+    (cursor.len() <= CURSOR_BYTES_MAX).then(read).flatten().ok_or_else(bad_cursor)
 }
 
 /// Returns the cursor for a position.
@@ -316,21 +304,19 @@ pub(super) fn encode_cursor((walk, key): &Position) -> String {
 }
 
 /// Answers `ListTasks`.
-pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksRequest) -> Result<ListTasksReply, Status> {
+pub(super) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<ListTasksReply, ApiError> {
     let limit = page_size(call.limit)?;
     let position = decode_cursor(&call.cursor)?;
     let order = TaskOrder::try_from(call.order)
         .map_err(|_| status::invalid_field("order", format!("{} is not an order that this node knows", call.order)))?;
     let states = call.states.into_iter().map(from_wire::task_state);
-    let mut states: Vec<TaskState> =
-        states.collect::<Result<_, _>>().map_err(|refusal| status::from_reject(&refusal))?;
+    let mut states: Vec<TaskState> = states.collect::<Result<_, _>>()?;
     states.sort_unstable();
     states.dedup();
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
     let due_before = parse_optional_instant("due_before", call.due_before_unix_ms)?;
-    read_barrier(api).await?;
-    let (view, zones) = (api.replica.view(), api.zones.clone());
-    let access = caller.authorize(&view, Call::ListTasks)?;
+    let (view, access) = api.read(Call::ListTasks).await?;
+    let zones = api.zones.clone();
     filter.check_access(&access, Call::ListTasks)?;
     let wanted = TaskQuery {
         filter,
@@ -343,7 +329,7 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: ListTasksReque
         now: api.clock.now(),
     };
     let search = SearchLimit::new(api.clock.clone());
-    offload(move || read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await
+    Ok(offload(move || read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await?)
 }
 
 /// What a list is asked for.
@@ -424,10 +410,10 @@ fn read_page(
                 && wanted.matches(&task, &status)
             {
                 let ahead = compute_next_occurrence(view, zones, &mut calendars, &task, &status)?;
-                let mut shown = with_next_occurrence(task_to_wire(view, access, entry.task, (&task, &status))?, ahead);
+                let mut shown = with_next_occurrence(task_to_wire(view, access, entry.task, &task, &status)?, ahead);
                 if let Some(pause) = shown.pause.as_mut().filter(|_| order == TaskOrder::Paused) {
                     pause.missed =
-                        occurrences_missed_during_pause(view, zones, &mut calendars, (&task, &status), wanted.now)?;
+                        occurrences_missed_during_pause(view, zones, &mut calendars, &task, &status, wanted.now)?;
                 }
                 page.push(shown);
                 shown_count += 1;
@@ -488,10 +474,11 @@ fn occurrences_missed_during_pause(
     view: &impl View,
     zones: &SystemZones,
     calendars: &mut CalendarCache,
-    (task, status): (&Task, &TaskStatus),
+    task: &Task,
+    status: &TaskStatus,
     now: Timestamp,
 ) -> Result<Option<v1::LedgerMissed>, StorageFault> {
-    let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+    let calendars = calendars.for_task(view, zones, status)?;
     let search = || {
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         missed_during_pause(status, &mut Occurrences::new(&recurrence, &calendars), now)

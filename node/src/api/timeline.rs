@@ -1,27 +1,25 @@
 //! What tasks did in a range of time, and what they will do. The past comes from the keys of indexes, without reading a run.
 
-use super::ApiContext;
+use super::CallerApi;
 use super::lists::{SearchLimit, page_size, position_at};
-use super::reads::{read_barrier, resolve_task};
+use super::reads::{optional_task, resolve_task};
 use super::task_lists::{Filter, INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
-use crate::auth::Caller;
 use crate::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
+use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::ids::{RunId, TaskId};
 use sched_core::plan::next_after_pause;
-use sched_core::run;
 use sched_core::schedule::{Calendars, NextOccurrence, Occurrences, Recurrence};
 use sched_core::tables::{Key, Table, View, WaitingEntry, decode_waiting_queue_key, keys, scan_waiting_queue};
 use sched_core::task::{NextRun, RunOutcome, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
-use sched_core::{StorageFault, Timestamp};
+use sched_core::{StorageFault, Timestamp, run};
 use sched_proto::convert::from_wire;
 use sched_proto::v1::{RunState, TimelineReply, TimelineRequest, TimelineRun, TimelineTask};
 use std::collections::{HashMap, HashSet};
-use tonic::Status;
 
 /// Longest range: a week back and a week ahead.
 const RANGE_MS_MAX: i64 = 14 * 86_400_000;
@@ -36,33 +34,27 @@ const RUNS_AND_OCCURRENCES_PER_TASK_MAX: usize = 60;
 ///
 /// # Errors
 /// The range is empty or too long.
-pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), Status> {
-    let instant = |field, ms| from_wire::instant(field, ms).map_err(|refusal| status::from_reject(&refusal));
-    let (from, to) = (instant("from", from_unix_ms)?, instant("to", to_unix_ms)?);
+pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), ApiError> {
+    let (from, to) = (from_wire::instant("from", from_unix_ms)?, from_wire::instant("to", to_unix_ms)?);
     match to.millis_since(from) {
         1..=RANGE_MS_MAX => Ok((from, to)),
         _ => Err(status::invalid_field(
             "to",
             format!("{to} is not at most 14 days after {from}, the beginning of the range"),
-        )),
+        )
+        .into()),
     }
 }
 
 /// Answers `Timeline`.
-pub(super) async fn read_timeline(
-    api: &ApiContext,
-    caller: &Caller,
-    call: TimelineRequest,
-) -> Result<TimelineReply, Status> {
+pub(super) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Result<TimelineReply, ApiError> {
     let range = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
-    let task = call.task.map(|task| from_wire::task_ref(Some(task))).transpose();
-    let task = task.map_err(|refusal| status::from_reject(&refusal))?;
+    let task = optional_task(call.task)?;
     let filter = Filter::new(call.namespace, call.labels, &call.text)?;
     let (_, after) = decode_cursor(&call.cursor)?;
-    read_barrier(api).await?;
-    let (view, zones) = (api.replica.view(), api.zones.clone());
-    let access = caller.authorize(&view, Call::Timeline)?;
+    let (view, access) = api.read(Call::Timeline).await?;
+    let zones = api.zones.clone();
     filter.check_access(&access, Call::Timeline)?;
     let task = task.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let search = SearchLimit::new(api.clock.clone());
@@ -80,7 +72,7 @@ pub(super) async fn read_timeline(
         };
         build_reply(&view, &zones, past, (&access, &filter), range, limit, &search)
     };
-    offload(move || read().or_stop()).await
+    Ok(offload(move || read().or_stop()).await?)
 }
 
 /// Runs in a range, by task, and the tasks that are due there.
@@ -250,9 +242,9 @@ fn build_reply(
         if !access.can_access_task(view, &status.namespace, id)? || !filter.matches(&task) {
             continue;
         }
-        let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+        let closed = calendars.for_task(view, zones, &status)?;
         let (ahead, more_ahead) =
-            upcoming_occurrences(zones, &closed, (&task, &status), range, RUNS_AND_OCCURRENCES_PER_TASK_MAX);
+            upcoming_occurrences(zones, &closed, &task, &status, range, RUNS_AND_OCCURRENCES_PER_TASK_MAX);
         let row = past.rows.remove(&id).unwrap_or_default();
         if row.runs.is_empty() && ahead.is_empty() {
             continue;
@@ -297,7 +289,8 @@ fn build_reply(
 pub(super) fn upcoming_occurrences(
     zones: &SystemZones,
     calendars: &Calendars,
-    (task, status): (&Task, &TaskStatus),
+    task: &Task,
+    status: &TaskStatus,
     range: (Timestamp, Timestamp),
     most: usize,
 ) -> (Vec<Timestamp>, bool) {

@@ -52,7 +52,7 @@ pub(super) fn for_definition(
     let mut warnings = Vec::from_iter(check_program(&action));
     warnings.extend(policy.notify.iter().filter_map(|rule| check_address(shared, rule).err()));
     let mut check_secret = |name: &str, may_get: &dyn Fn(&Secret) -> bool| -> Result<(), StorageFault> {
-        let problem = find_secret(view, (spec.namespace.as_str(), name), may_get)?.err();
+        let problem = find_secret(view, spec.namespace.as_str(), name, may_get)?.err();
         let warning = problem.map(|problem| format!("secret {name:?} {problem}"));
         let warning = warning.filter(|warning| !warnings.contains(warning));
         warnings.extend(warning);

@@ -3,12 +3,12 @@
 //! An event names what has changed, and the record is read when the event is sent. So a watcher always gets the newest state, and several
 //! changes of one record may show the same.
 
-use super::reads::{find_run, resolve_task, run_to_wire, task_to_wire};
-use super::{ApiContext, task_lists};
-use crate::auth::Caller;
+use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_to_wire};
+use super::{CallerApi, task_lists};
 use crate::events::{Change, EventId};
 use crate::shared::StopOnFault;
 use crate::shares::Place;
+use crate::status::ApiError;
 use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
 use sched_core::access::Access;
@@ -17,10 +17,9 @@ use sched_core::ids::TaskId;
 use sched_core::ledger::LedgerLine;
 use sched_core::tables::{Key, View, read_record};
 use sched_core::text::truncate_for_message;
-use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::convert::to_wire;
 use sched_proto::v1::watch_event::Event;
 use sched_proto::v1::{WatchEvent, WatchGone, WatchKind, WatchMissed, WatchRequest, WatchReset};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::Status;
@@ -42,8 +41,7 @@ struct Filter {
 }
 
 struct Watcher {
-    api: Arc<ApiContext>,
-    caller: Caller,
+    api: CallerApi,
     filter: Filter,
     /// The place after the last event that was sent.
     place: EventId,
@@ -54,11 +52,10 @@ struct Watcher {
 
 /// Returns the events after the one that the caller has. `permit` is held until the stream ends.
 pub(super) async fn stream_events(
-    api: Arc<ApiContext>,
-    caller: Caller,
+    api: CallerApi,
     call: WatchRequest,
     permit: Place,
-) -> Result<impl Stream<Item = Result<WatchEvent, Status>>, Status> {
+) -> Result<impl Stream<Item = Result<WatchEvent, Status>>, ApiError> {
     let place = match call.after.as_str() {
         "" => None,
         text => Some(text.parse::<EventId>().map_err(|_| {
@@ -68,21 +65,15 @@ pub(super) async fn stream_events(
     };
     let tasks = task_lists::Filter::new(call.namespace, call.labels, "")?;
     let view = api.replica.view();
-    let access = caller.authorize(&view, Call::Watch)?;
+    let access = api.caller.authorize(&view, Call::Watch)?;
     tasks.check_access(&access, Call::Watch)?;
-    let task = match call.task {
-        None => None,
-        Some(task) => {
-            let task = from_wire::task_ref(Some(task)).map_err(|e| status::from_reject(&e))?;
-            Some(resolve_task(&view, &access, &task)?)
-        }
-    };
+    let task = optional_task(call.task)?.map(|task| resolve_task(&view, &access, &task)).transpose()?;
     let mut kinds = Vec::new();
     for number in call.kinds {
         match WatchKind::try_from(number) {
             Ok(kind) if kind != WatchKind::Unspecified => kinds.push(kind),
             _ => {
-                return Err(status::invalid_field("kinds", format!("{number} is not a kind of event")));
+                return Err(status::invalid_field("kinds", format!("{number} is not a kind of event")).into());
             }
         }
     }
@@ -93,7 +84,6 @@ pub(super) async fn stream_events(
     let watcher = Watcher {
         place: place.unwrap_or_else(|| api.events.newest_id()),
         api,
-        caller,
         filter: Filter { task, tasks, kinds },
         is_first: true,
         _permit: permit,
@@ -154,7 +144,7 @@ impl Watcher {
             return Ok(Vec::new());
         }
         let view = self.api.replica.view();
-        let access = self.caller.authorize(&view, Call::Watch)?;
+        let access = self.api.caller.authorize(&view, Call::Watch)?;
         let seen = changes.iter().filter_map(|(place, change)| {
             let found = self.filter.event_for_change(&view, &access, *change)?;
             Some(build_watch_event(*place, Some(found)))
@@ -198,7 +188,7 @@ impl Filter {
             return None;
         }
         match change {
-            Change::Task(id) => Some(Event::Task(task_to_wire(view, access, id, (&task, &status)).or_stop())),
+            Change::Task(id) => Some(Event::Task(task_to_wire(view, access, id, &task, &status).or_stop())),
             Change::Run(run) => match find_run(view, access, run) {
                 Ok(found) => Some(Event::Run(run_to_wire(view, access, &found))),
                 Err(_) => Some(Event::Gone(WatchGone { task: id.0, run: run.number })),

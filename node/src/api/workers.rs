@@ -1,9 +1,7 @@
 //! The list of workers, from the tables and the leader's session registry.
 
-use super::ApiContext;
 use super::lists::{bad_cursor, page_size};
-use super::reads::read_barrier;
-use crate::auth::Caller;
+use super::{ApiContext, CallerApi};
 use crate::leader::registry::SessionContact;
 use crate::shared::StopOnFault;
 use crate::state;
@@ -17,14 +15,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
 /// Lists the workers that serve a namespace of the caller, by name. They are few enough to be sorted at each call; pages are limited anyway.
-pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest) -> Result<WorkersReply, Status> {
+pub(super) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {
         return Err(bad_cursor());
     }
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let namespaces = caller.authorize(&view, Call::Workers)?.rights.all_namespaces();
+    let (view, access) = api.read(Call::Workers).await?;
+    let namespaces = access.rights.all_namespaces();
     let is_visible = |session: &Session| session.namespaces.overlap(&namespaces).is_some();
     let mut found: BTreeMap<String, Worker> = BTreeMap::new();
     let mut sessions = Vec::new();
@@ -91,7 +88,7 @@ pub(super) async fn list(api: &ApiContext, caller: &Caller, call: WorkersRequest
 /// Returns the faults that keep members' own workers from taking runs, by node id.
 fn worker_faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
     let term = api.leadership.term();
-    let mut faults = term.map(|term| term.faulty_workers().clone()).unwrap_or_default();
+    let mut faults = term.map(|term| term.faulty_workers.lock().clone()).unwrap_or_default();
     faults.extend(api.worker_fault().map(|fault| (api.replica.node().0, fault)));
     faults
 }

@@ -40,7 +40,6 @@ use sched_core::trace::TraceContext;
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, CLIENT_ORIGIN_KEY, FORWARDED_FOR, TRACEPARENT};
 use sched_trust::{SecretHash, Token};
 use std::collections::HashMap;
-use std::future::Future;
 use std::net::IpAddr;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -199,8 +198,7 @@ pub(crate) async fn authenticate_http(auth: &Authenticator, request: &Parts, cal
         allowed.map_err(|refusal| refused(Some(access.principal), Some(call), refusal))?;
     }
     if let (Principal::Token(id), Some(most)) = (access.principal, token.and_then(|token| token.calls_per_second_max)) {
-        let mut requests = auth.requests.lock();
-        let counted = requests.try_acquire(id, most, auth.shared.clock.since_boot());
+        let counted = auth.requests.lock().try_acquire(id, most, auth.shared.clock.since_boot());
         counted.map_err(|refusal| status::from_reject(&refusal))?;
     }
     Ok(access)
@@ -424,10 +422,9 @@ async fn admit(
     access.check_call(call, None).map_err(refused)?;
     if let (Principal::Token(id), Some(token)) = (principal, token) {
         auth.usage().record_token_use(id, &token, auth.shared.clock.now());
-        let is_limited = auth.shared.replica.watch_role().borrow().leading;
+        let is_limited = auth.shared.is_leading();
         if let Some(most) = token.calls_per_second_max.filter(|_| is_limited) {
-            let mut rates = auth.rates.lock();
-            rates.try_acquire(id, most, auth.shared.clock.since_boot()).map_err(refused)?;
+            auth.rates.lock().try_acquire(id, most, auth.shared.clock.since_boot()).map_err(refused)?;
         }
     }
     Ok(Caller {
@@ -451,7 +448,7 @@ async fn identify_retrying_after_catch_up(
         let access = cluster_key_access(&shared.replica.shared_view())?;
         return Ok(Identity { access, token: None });
     }
-    if first.is_ok() || shared.replica.watch_role().borrow().leading {
+    if first.is_ok() || shared.is_leading() {
         return first;
     }
     // Without a quorum, this node's own tables decide. Boxed, so that the state of all other calls stays small.

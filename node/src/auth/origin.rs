@@ -10,7 +10,6 @@ use sched_core::hash;
 use sched_proto::metadata::{CLIENT_ORIGIN_KEY, FORWARDED_FOR};
 use sched_raft::CommandOrigin;
 use sched_trust::Peer;
-use std::future::Future;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};

@@ -9,6 +9,7 @@ use object_store::{ObjectStore, ObjectStoreExt, WriteMultipart};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::sync::Arc;
+use tower::BoxError;
 
 /// Start of the address of a bucket.
 pub(crate) const S3_URL_PREFIX: &str = "s3://";
@@ -38,16 +39,16 @@ impl Store {
     ///
     /// # Errors
     /// It is neither, or the settings of the bucket are incomplete.
-    pub(super) fn open(to: &str, cluster: &str) -> Result<Self, String> {
+    pub(super) fn open(to: &str, cluster: &str) -> Result<Self, BoxError> {
         let prefix = format!("sched-{}-", cluster.get(..8).unwrap_or(cluster));
         let (store, folder): (Arc<dyn ObjectStore>, Path) = if let Some(place) = to.strip_prefix(S3_URL_PREFIX) {
             open_bucket(place)?
         } else if to.starts_with('/') {
             std::fs::create_dir_all(to).map_err(|e| format!("{to}: {e}"))?;
-            let store = LocalFileSystem::new_with_prefix(to).map_err(|e| e.to_string())?;
+            let store = LocalFileSystem::new_with_prefix(to)?;
             (Arc::new(store.with_fsync(true)), Path::default())
         } else {
-            return Err(format!("{to:?} is neither an absolute folder nor s3://BUCKET/FOLDER"));
+            return Err(format!("{to:?} is neither an absolute folder nor s3://BUCKET/FOLDER").into());
         };
         Ok(Self { store, folder, prefix })
     }
@@ -61,9 +62,9 @@ impl Store {
     ///
     /// # Errors
     /// The store refuses it.
-    pub(super) async fn begin_upload(&self, name: &str) -> Result<Upload, String> {
+    pub(super) async fn begin_upload(&self, name: &str) -> Result<Upload, BoxError> {
         let upload = self.store.put_multipart(&self.folder.clone().join(name)).await;
-        let parts = WriteMultipart::new_with_chunk_size(upload.map_err(|e| e.to_string())?, PART_BYTES);
+        let parts = WriteMultipart::new_with_chunk_size(upload?, PART_BYTES);
         Ok(Upload { parts })
     }
 
@@ -73,16 +74,14 @@ impl Store {
     ///
     /// # Errors
     /// The store cannot list or delete them.
-    pub(super) async fn prune(&self, written: &str, keep: usize) -> Result<Vec<String>, String> {
+    pub(super) async fn prune(&self, written: &str, keep: usize) -> Result<Vec<String>, BoxError> {
         // Only this folder. Subfolders can hold copies of backups, and some cannot be read, like `lost+found`.
-        let listed = self.store.list_with_delimiter(Some(&self.folder)).await;
-        let objects = listed.map_err(|e| e.to_string())?.objects;
+        let objects = self.store.list_with_delimiter(Some(&self.folder)).await?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         let names = names.filter(|name| *name <= written);
         let gone = excess_backups(names.map(str::to_owned).collect(), &self.prefix, keep);
         for name in &gone {
-            let deleted = self.store.delete(&self.folder.clone().join(name.as_str())).await;
-            deleted.map_err(|e| e.to_string())?;
+            self.store.delete(&self.folder.clone().join(name.as_str())).await?;
         }
         Ok(gone)
     }
@@ -93,8 +92,8 @@ impl Upload {
     ///
     /// # Errors
     /// A part was not accepted.
-    pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), String> {
-        self.parts.wait_for_capacity(CONCURRENT_PARTS_MAX).await.map_err(|e| e.to_string())?;
+    pub(super) async fn write(&mut self, bytes: Bytes) -> Result<(), BoxError> {
+        self.parts.wait_for_capacity(CONCURRENT_PARTS_MAX).await?;
         self.parts.put(bytes);
         Ok(())
     }
@@ -103,8 +102,9 @@ impl Upload {
     ///
     /// # Errors
     /// A part was not accepted. Nothing is left of it.
-    pub(super) async fn finish(self) -> Result<(), String> {
-        self.parts.finish().await.map(drop).map_err(|e| e.to_string())
+    pub(super) async fn finish(self) -> Result<(), BoxError> {
+        self.parts.finish().await?;
+        Ok(())
     }
 
     /// Removes what was written.
@@ -116,11 +116,11 @@ impl Upload {
 }
 
 /// Opens `BUCKET/PATH`. An endpoint that begins with `http://` is used without TLS.
-fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), String> {
+fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
     let (bucket, path) = place.split_once('/').unwrap_or((place, ""));
     let store = AmazonS3Builder::from_env().with_bucket_name(bucket);
-    let store = store.with_allow_http(true).build().map_err(|e| e.to_string())?;
-    let path = Path::parse(path.trim_matches('/')).map_err(|e| e.to_string())?;
+    let store = store.with_allow_http(true).build()?;
+    let path = Path::parse(path.trim_matches('/'))?;
     Ok((Arc::new(store), path))
 }
 
@@ -128,16 +128,15 @@ fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), String> {
 ///
 /// # Errors
 /// The store refuses the request, the folder has no backup or backups of several clusters, or the copy cannot be written.
-pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), String> {
+pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), BoxError> {
     let (store, mut path) = open_bucket(place)?;
     if !place.ends_with(FILE_SUFFIX) {
-        let listed = store.list_with_delimiter(Some(&path)).await;
-        let objects = listed.map_err(|e| e.to_string())?.objects;
+        let objects = store.list_with_delimiter(Some(&path)).await?.objects;
         let names = objects.iter().filter_map(|object| object.location.filename());
         path = path.join(newest_backup(names)?);
     }
-    let mut parts = store.get(&path).await.map_err(|e| e.to_string())?.into_stream();
-    while let Some(part) = parts.try_next().await.map_err(|e| e.to_string())? {
+    let mut parts = store.get(&path).await?.into_stream();
+    while let Some(part) = parts.try_next().await? {
         to.write_all(&part).map_err(|e| format!("its copy in TMPDIR: {e}"))?;
     }
     Ok(())

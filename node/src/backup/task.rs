@@ -9,8 +9,7 @@
 use super::store::Store;
 use super::{ChunkStream, open_backup_stream};
 use crate::auth::{internal_caller, internal_request};
-use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex, offload};
-use crate::state;
+use crate::shared::{SharedNodeState, offload};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use sched_client::worker::stop::{StopSignal, StopUrgency};
@@ -23,6 +22,7 @@ use sched_worker::output::OutputWriter;
 use serde::Deserialize;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
+use tower::BoxError;
 
 /// Backups kept if the task does not say how many.
 const KEEP_DEFAULT: usize = 7;
@@ -74,7 +74,7 @@ impl Executor for ClusterTaskExecutor {
                         output.write(text.as_bytes()).await;
                         Outcome::success()
                     }
-                    Err(problem) => Outcome::failure(problem),
+                    Err(problem) => Outcome::failure(problem.to_string()),
                 },
                 () = stop.wait_for_urgency(StopUrgency::Terminate) => Outcome::stopped(),
             }
@@ -83,21 +83,21 @@ impl Executor for ClusterTaskExecutor {
 }
 
 /// Makes a backup, then deletes old ones. Returns what was done.
-async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result<String, String> {
+async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result<String, BoxError> {
     let request = BackupRequest {
         without_key: order.without_key,
         passphrase: read_passphrase(order.passphrase_file.as_deref()).await?.into(),
     };
-    let (to, cluster) = (order.backup.clone(), cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()));
+    let (to, cluster) = (order.backup.clone(), shared.cluster_id());
     // A folder on a file server that does not answer blocks its thread.
     let store = offload(move || Store::open(&to, &cluster)).await;
     let store = store.map_err(|status| status.message().to_owned())??;
     // The oldest names are deleted first, and the clock of this node can be wrong. So names contain the cluster's time. Without a quorum, this
     // node's tables may be a little behind.
     let _ = shared.replica.read_barrier().await;
-    let now = state::read_counters_and_flags(&shared.replica.view()).or_stop().now;
+    let now = shared.metadata().now;
     let name = store.backup_name(now.as_millis());
-    let caller = internal_caller(shared).map_err(|refusal| refusal.to_string())?;
+    let caller = internal_caller(shared)?;
     let pieces = open_backup_stream(shared, caller, internal_request(shared, request), false)
         .await
         .map_err(|status| status.message().to_owned())?;
@@ -122,7 +122,7 @@ async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     }
 }
 
-async fn upload_backup(store: &Store, name: &str, mut pieces: ChunkStream) -> Result<BackupEnd, String> {
+async fn upload_backup(store: &Store, name: &str, mut pieces: ChunkStream) -> Result<BackupEnd, BoxError> {
     let mut upload = store.begin_upload(name).await?;
     let copied = async {
         while let Some(piece) = pieces.next().await {
@@ -132,7 +132,7 @@ async fn upload_backup(store: &Store, name: &str, mut pieces: ChunkStream) -> Re
             }
             upload.write(piece.data).await?;
         }
-        Err("the copy of the state ended early".to_owned())
+        Err("the copy of the state ended early".into())
     };
     match copied.await {
         Ok(end) => upload.finish().await.map(|()| end),

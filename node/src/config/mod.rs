@@ -180,8 +180,10 @@ impl Config {
             return Err(invalid_setting("initial_cluster", &initial_cluster.join(","), problem));
         }
         let (tls_cert, tls_key) = tls_files(settings.tls_cert, settings.tls_key)?;
+        let name = settings.name.filter(|name| !name.is_empty()).unwrap_or_else(|| advertise.clone());
+        check_name(&name)?;
         let config = Self {
-            name: resolve_name(settings.name, &advertise)?,
+            name,
             data_dir,
             listen,
             peer_listen,
@@ -377,12 +379,6 @@ fn web_url(value: String) -> Result<String, ConfigError> {
         return Ok(url.to_owned());
     }
     Err(invalid_setting("web_url", &value, "expected an address such as https://sched.example.org"))
-}
-
-fn resolve_name(value: Option<String>, advertise: &str) -> Result<String, ConfigError> {
-    let value = value.filter(|v| !v.is_empty()).unwrap_or_else(|| advertise.to_owned());
-    check_name(&value)?;
-    Ok(value)
 }
 
 /// Accepts only whole MiB, so that a forgotten unit does not switch the reserve off.

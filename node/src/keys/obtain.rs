@@ -96,7 +96,7 @@ async fn from_members(
         let (mut unavailable, mut refused) = (None, None);
         for (address, key) in &members {
             match enroll(address, TrustAnchor::Node(*key), itself, "").await {
-                Ok(keys) => return parse_pem_keys(keys).map(Some),
+                Ok(keys) => return Ok(Some(parse_pem_keys(&keys)?)),
                 Err(error @ EnrollError::Unavailable { .. }) => unavailable = Some(error),
                 Err(error) => refused = Some(error),
             }
@@ -120,7 +120,7 @@ async fn from_join_token(config: &Config, token: &Token, itself: &NodeCertificat
     loop {
         for address in &config.join {
             match enroll(address, trusted, itself, &text).await {
-                Ok(keys) => return parse_pem_keys(keys),
+                Ok(keys) => return Ok(parse_pem_keys(&keys)?),
                 Err(error @ EnrollError::Unavailable { .. }) => log_waiting(round, &error),
                 Err(refused) => return Err(refused.into()),
             }
@@ -130,12 +130,8 @@ async fn from_join_token(config: &Config, token: &Token, itself: &NodeCertificat
     }
 }
 
-fn parse_pem_keys(keys: Vec<(u32, String)>) -> Result<KeysByEpoch, KeyError> {
-    let mut parsed = KeysByEpoch::new();
-    for (epoch, pem) in keys {
-        parsed.insert(epoch, Arc::new(ClusterKey::from_pem(&pem)?));
-    }
-    Ok(parsed)
+pub(super) fn parse_pem_keys(keys: &[(u32, String)]) -> Result<KeysByEpoch, TrustError> {
+    keys.iter().map(|(epoch, pem)| Ok((*epoch, Arc::new(ClusterKey::from_pem(pem)?)))).collect()
 }
 
 fn log_waiting(round: u32, error: &EnrollError) {

@@ -7,7 +7,7 @@
 //! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout. Namespaces take turns.
 
 use super::{LeaderTerm, propose_one};
-use crate::shared::{SharedNodeState, StopOnFault};
+use crate::shared::StopOnFault;
 use crate::shares::{Holder, Shares};
 use crate::{calendar_fetch, state};
 use sched_core::access::NamespaceRules;
@@ -36,16 +36,16 @@ struct DueCalendar {
 }
 
 /// Reads sources until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     let mut turns = Shares::default();
     loop {
         sleep(CHECK_INTERVAL).await;
         loop {
-            let due = next_due_calendar(&shared.replica.view(), &turns).or_stop();
+            let due = next_due_calendar(&term.replica.view(), &turns).or_stop();
             let Some(due) = due else { break };
             let _place = turns.take(Holder::from_name(&due.namespace));
             let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
-            let found = calendar_fetch::read(&shared.zones, &due.rules, (description, source), due.now);
+            let found = calendar_fetch::read(&term.zones, &due.rules, (description, source), due.now);
             let found = on_behalf_of(&due.namespace, found).await;
             if let Ok(reading) = &found
                 && !reading.warnings.is_empty()
@@ -54,7 +54,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
                 tracing::info!(namespace, name, warnings, "calendar read with warnings");
             }
             let command = command_after_fetch(due, found.map(|reading| reading.calendar));
-            if let Err(e) = propose_one(&shared, command).await {
+            if let Err(e) = propose_one(&term, command).await {
                 // The calendar was changed meanwhile, or this node no longer leads.
                 tracing::info!(error = %e, term = term.number, "reading of a calendar's source not recorded");
                 break;
@@ -79,8 +79,7 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     };
     let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name))?;
     let source = calendar.as_ref().and_then(|calendar| calendar.spec.source.as_deref());
-    let source = source.cloned();
-    let (Some(calendar), Some(source)) = (calendar, source) else {
+    let Some((source, calendar)) = source.cloned().zip(calendar) else {
         return Err(StorageFault::Inconsistent(format!("calendar {name:?} has no source")));
     };
     Ok(Some(DueCalendar { rules: NamespaceRules::read(view, &namespace)?, namespace, name, calendar, source, now }))

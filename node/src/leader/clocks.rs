@@ -11,8 +11,7 @@
 use super::{LeaderTerm, propose_one};
 use crate::auth::internal_request;
 use crate::health::SKEW_MS_MAX;
-use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
-use crate::state;
+use crate::shared::SharedNodeState;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sched_core::command::Command;
@@ -40,8 +39,6 @@ const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Differences up to this are network latency.
 const IGNORED_SKEW_MS_MAX: i64 = 5;
-/// Timeout for handing over leadership.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One voter's clock, compared with this node's leader time.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -55,24 +52,24 @@ pub(crate) struct ClockSkew {
 }
 
 /// Compares clocks until the term ends. Nothing is fired before the first comparison, which ends as soon as a majority has answered.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     let mut first = true;
-    let mut own = ClockJumpDetector::new(&shared);
+    let mut own = ClockJumpDetector::new(&term);
     loop {
-        let voters = shared.replica.members().iter().filter(|member| member.voter).count();
+        let voters = term.replica.members().iter().filter(|member| member.voter).count();
         let mut verdict = ClockCheckResult::Unknown;
         if voters == 1 {
-            own.follow_wall_clock(&shared, &term);
+            own.follow_wall_clock(&term);
         } else {
-            shared.clock.detach_from_wall_clock();
+            term.clock.detach_from_wall_clock();
         }
         if first {
-            verdict = evaluate_voter_skews(&shared, voters, &collect_first_answers(&shared, voters / 2).await);
+            verdict = evaluate_voter_skews(&term, voters, &collect_first_answers(&term, voters / 2).await);
         }
         // If the first answers are inconclusive, ask all voters.
         if !first || !matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
-            let differences = measure_skews(&shared, voters).await;
-            verdict = evaluate_voter_skews(&shared, voters, &differences);
+            let differences = measure_skews(&term, voters).await;
+            verdict = evaluate_voter_skews(&term, voters, &differences);
             record_skews(&term, differences);
         }
         let period = if voters == 1 { SINGLE_VOTER_CHECK_INTERVAL } else { COMPARE_INTERVAL };
@@ -80,33 +77,31 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         let pause = match verdict {
             ClockCheckResult::Unknown => period,
             ClockCheckResult::Fine { ahead_ms } => {
-                confirm_leader_time(&shared, &term, ahead_ms, first);
+                confirm_leader_time(&term, ahead_ms, first);
                 period
             }
             ClockCheckResult::Apart { ms } => {
-                shared.clock.set_confirmed(false);
+                term.clock.set_confirmed(false);
                 suspend_starting_due_tasks(&term, "this leader's clock differs from the majority's", ms);
-                if let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
-                    tracing::warn!(error = %e, term = term.number, "leadership not handed over");
-                }
+                term.hand_over().await;
                 COMPARE_INTERVAL
             }
             ClockCheckResult::Unsettled { ms, make_way } => {
-                shared.clock.set_confirmed(false);
+                term.clock.set_confirmed(false);
                 suspend_starting_due_tasks(&term, "no majority of the voters' clocks agrees on any time", ms);
-                if make_way && let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
-                    tracing::warn!(error = %e, term = term.number, "leadership not handed over");
+                if make_way {
+                    term.hand_over().await;
                 }
                 COMPARE_INTERVAL
             }
             ClockCheckResult::StateAhead { ms } => {
                 // Another leader would see the same, so handing over does not help.
-                shared.clock.set_confirmed(true);
+                term.clock.set_confirmed(true);
                 term.state_ahead.store(true, Ordering::Relaxed);
                 suspend_starting_due_tasks(&term, "the state's time is ahead of the majority's clocks", ms);
                 // If a voter is missing or disagrees, wait until the clocks catch up or an operator resets the time.
                 if !first && all_clocks_agree(&term, voters) {
-                    rewind_clock(&shared, &term, ms).await;
+                    rewind_clock(&term, ms).await;
                 }
                 period
             }
@@ -130,9 +125,9 @@ impl ClockJumpDetector {
     }
 
     /// Follows the wall clock. After a change, nothing is fired until the new time is confirmed.
-    fn follow_wall_clock(&mut self, shared: &SharedNodeState, term: &LeaderTerm) {
-        shared.clock.follow_wall_clock();
-        let (boot, wall) = std::mem::replace(self, Self::new(shared)).last;
+    fn follow_wall_clock(&mut self, term: &LeaderTerm) {
+        term.clock.follow_wall_clock();
+        let (boot, wall) = std::mem::replace(self, Self::new(term)).last;
         let elapsed_ms = i64::try_from((self.last.0 - boot).as_millis()).unwrap_or(i64::MAX);
         let ahead_ms = self.last.1.millis_since(wall).saturating_sub(elapsed_ms);
         if ahead_ms.saturating_abs() > SKEW_MS_MAX {
@@ -144,40 +139,31 @@ impl ClockJumpDetector {
 
 /// Whether all other voters have answered and their clocks confirm leader time.
 fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
-    let known = term.clock_skews();
+    let known = term.clocks.lock();
     known.len() + 1 == voters && !known.iter().any(ClockSkew::exceeds_limit)
 }
 
 /// Sets the state's time back to leader time. Occurrences that were decided stay decided, so none runs twice.
-async fn rewind_clock(shared: &SharedNodeState, term: &LeaderTerm, ms: i64) {
-    let to = shared.clock.now();
+async fn rewind_clock(term: &LeaderTerm, ms: i64) {
+    let to = term.clock.now();
     tracing::warn!(ms, %to, term = term.number, "all voters' clocks were set back, setting back the state's time");
-    if let Err(e) = propose_one(shared, Command::ResetClock { to }).await {
+    if let Err(e) = propose_one(term, Command::ResetClock { to }).await {
         tracing::warn!(error = %e, term = term.number, "state's time not set back");
     }
 }
 
 fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[ClockSkew]) -> ClockCheckResult {
     let ahead_ms = differences.iter().map(|d| d.ahead_ms).collect();
-    evaluate_clocks(voters, ahead_ms, state_time_lead_ms(shared))
+    evaluate_clocks(voters, ahead_ms, shared.metadata().now.millis_since(shared.clock.now()))
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. After a rolling restart, one may not listen yet, and the old leader
 /// may stop in the middle of its answer. So each is asked until it answers, and delays nothing but itself.
 async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
-    let mut asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
-    let mut answers = Vec::new();
-    let all = async {
-        while answers.len() < enough
-            && let Some(answer) = asked.next().await
-        {
-            answers.push(answer);
-        }
-    };
+    let asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
     // What has arrived by then may be enough for another number of voters.
-    let _ = timeout(FIRST_COMPARE_TIMEOUT, all).await;
-    answers
+    asked.take(enough).take_until(tokio::time::sleep(FIRST_COMPARE_TIMEOUT)).collect().await
 }
 
 /// Asks a voter for its clock until it answers, at the address that the membership has by then.
@@ -202,7 +188,7 @@ fn other_voters(shared: &SharedNodeState) -> Vec<Member> {
 
 /// Stores the differences, and logs once when a clock goes wrong and when it is right again.
 fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
-    let mut known = term.clock_skews();
+    let mut known = term.clocks.lock();
     for new in &found {
         let was = known.iter().any(|old| old.node == new.node && old.exceeds_limit());
         let (node, address, ahead_ms) = (new.node, &new.address, new.ahead_ms);
@@ -227,11 +213,11 @@ impl ClockSkew {
     }
 }
 
-fn confirm_leader_time(shared: &SharedNodeState, term: &LeaderTerm, ahead_ms: i64, first: bool) {
-    shared.clock.set_confirmed(true);
+fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, first: bool) {
+    term.clock.set_confirmed(true);
     // The second comparison follows the first immediately, so do not adjust the time yet.
     if !first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
-        shared.clock.slew(ahead_ms, COMPARE_INTERVAL);
+        term.clock.slew(ahead_ms, COMPARE_INTERVAL);
     }
     if term.clock_apart.swap(false, Ordering::Relaxed) {
         if !first {
@@ -248,27 +234,16 @@ fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
 
 impl LeaderTerm {
     /// Returns leader time if a majority's clocks confirm it and the state's time is too far ahead.
-    pub(crate) fn rewind_target(&self, shared: &SharedNodeState) -> Option<sched_core::Timestamp> {
-        self.state_ahead.load(Ordering::Relaxed).then(|| shared.clock.now())
+    pub(crate) fn rewind_target(&self) -> Option<Timestamp> {
+        self.state_ahead.load(Ordering::Relaxed).then(|| self.clock.now())
     }
-}
-
-/// Returns how far the state's time is ahead of leader time, in milliseconds.
-fn state_time_lead_ms(shared: &SharedNodeState) -> i64 {
-    state::read_counters_and_flags(&shared.replica.view()).or_stop().now.millis_since(shared.clock.now())
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. Voters that time out are left out.
 pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let others = other_voters(shared).into_iter();
-    let mut asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
-    let mut answers = Vec::new();
-    while answers.len() < enough
-        && let Some(answer) = asked.next().await
-    {
-        answers.extend(answer);
-    }
-    answers
+    let asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
+    asked.filter_map(std::future::ready).take(enough).collect().await
 }
 
 async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockSkew> {
@@ -286,7 +261,7 @@ pub(super) async fn fetch_member_status(shared: &SharedNodeState, member: &Membe
     metadata::set_forwarded_for(request.metadata_mut(), shared.replica.node().0, 0);
     let sent = shared.clock.since_boot();
     let reply = timeout(ANSWER_TIMEOUT, client.status(request)).await.ok()?.ok()?.into_inner();
-    let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
+    let cluster = shared.cluster_id();
     if reply.node != member.node.0 || reply.cluster != cluster {
         return None;
     }

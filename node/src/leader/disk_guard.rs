@@ -5,7 +5,6 @@
 
 use super::{LeaderTerm, Leadership};
 use crate::leader::clocks;
-use crate::shared::SharedNodeState;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use sched_core::Rejection;
@@ -18,22 +17,20 @@ use tokio::time::Instant;
 
 /// Interval between polls.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for handing over leadership.
-const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Interval between attempts to hand over, because each is an election.
 const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry delay for rejected calls: the time it takes to notice new disk space.
 const RETRY_AFTER_MS: u64 = 1000;
 
 /// Runs the disk guard until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     let mut last_hand_over = None;
     loop {
-        let (low, faulty, verdict) = poll_members(&shared, &term).await;
+        let (low, faulty, verdict) = poll_members(&term).await;
         log_new_faults(&term, &faulty);
-        *term.faulty_workers() = faulty;
+        *term.faulty_workers.lock() = faulty;
         let before = term.refusing_work.swap(verdict == DiskCheckResult::Refuse, Ordering::Relaxed);
-        *term.voters_with_low_disk() = low;
+        *term.low_disks.lock() = low;
         match (before, verdict == DiskCheckResult::Refuse) {
             (false, true) => {
                 tracing::error!(term = term.number, "too few voters have free disk space: rejecting new work")
@@ -47,9 +44,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         if verdict == DiskCheckResult::MakeWay && again {
             last_hand_over = Some(Instant::now());
             tracing::warn!(term = term.number, "low disk space on this leader, handing over leadership");
-            if let Err(e) = shared.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
-                tracing::warn!(error = %e, term = term.number, "leadership not handed over");
-            }
+            term.hand_over().await;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -63,7 +58,7 @@ pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejecti
     let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
         return Ok(());
     };
-    let nodes: Vec<String> = term.voters_with_low_disk().iter().map(ToString::to_string).collect();
+    let nodes: Vec<String> = term.low_disks.lock().iter().map(ToString::to_string).collect();
     Err(Rejection::overloaded(
         format!(
             "too few nodes have free disk space for new work (below disk_reserve: node {}); free up space, or delete tasks and runs",
@@ -75,23 +70,20 @@ pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejecti
 
 /// Logs each new worker fault once.
 fn log_new_faults(term: &LeaderTerm, faulty: &BTreeMap<u64, WorkerFault>) {
-    let known = term.faulty_workers();
+    let known = term.faulty_workers.lock();
     for (node, WorkerFault { worker, reason }) in faulty.iter().filter(|(node, _)| !known.contains_key(node)) {
         tracing::error!(node, worker, reason, term = term.number, "worker of a node takes no runs");
     }
 }
 
 /// Polls the other members about their disks and workers. Only the disks of voters count.
-async fn poll_members(
-    shared: &SharedNodeState,
-    term: &LeaderTerm,
-) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, DiskCheckResult) {
-    let this = shared.replica.node();
-    let members = shared.replica.members();
+async fn poll_members(term: &LeaderTerm) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, DiskCheckResult) {
+    let this = term.replica.node();
+    let members = term.replica.members();
     let others = members.iter().filter(|member| member.node != this);
     let mut asked: FuturesUnordered<_> =
-        others.map(|member| async { (member.voter, clocks::fetch_member_status(shared, member).await) }).collect();
-    let own = shared.disk.is_low();
+        others.map(|member| async { (member.voter, clocks::fetch_member_status(term, member).await) }).collect();
+    let own = term.disk.is_low();
     let (mut low, mut faulty, mut fine) = (BTreeSet::new(), BTreeMap::new(), usize::from(!own));
     if own {
         low.insert(this.0);
@@ -99,11 +91,11 @@ async fn poll_members(
     while let Some((voter, answer)) = asked.next().await {
         let Some((reply, _)) = answer else { continue };
         if let Some(replica) = reply.replica {
-            term.replicas().insert(reply.node, replica);
+            term.replicas.lock().insert(reply.node, replica);
         }
         let itself = reply.nodes.into_iter().find(|node| node.id == reply.node);
         if let Some(node) = &itself {
-            term.members().insert(node.id, node.clone());
+            term.members.lock().insert(node.id, node.clone());
         }
         match &itself {
             _ if !voter => {}

@@ -43,12 +43,7 @@ const FULL_SEARCH_INTERVAL: Duration = Duration::from_secs(10);
 type EffectReceiver = Receiver<Arc<[LeaderHint]>>;
 
 /// Records reports and assigns runs until the term ends.
-pub(super) async fn run(
-    shared: Arc<SharedNodeState>,
-    term: Arc<LeaderTerm>,
-    mut effects: EffectReceiver,
-    mut queue: mpsc::Receiver<Report>,
-) {
+pub(super) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut queue: mpsc::Receiver<Report>) {
     let (mut list, mut reports) = (ReadyList::default(), Vec::new());
     let mut in_flight = FuturesUnordered::new();
     let mut searches = interval(FULL_SEARCH_INTERVAL);
@@ -76,7 +71,7 @@ pub(super) async fn run(
         let finished = std::iter::from_fn(|| in_flight.next().now_or_never().flatten());
         let ended: Vec<DispatchBatch> = ended.into_iter().chain(finished).collect();
         let mut slots = term.registry.slots();
-        apply_effects(&shared, &mut slots, &mut list, received, &mut effects);
+        apply_effects(&term, &mut slots, &mut list, received, &mut effects);
         // After the effects, which were sent before the answers.
         slots.end_reservations();
         for round in ended {
@@ -88,12 +83,12 @@ pub(super) async fn run(
             reports.extend(round.reports);
         }
         if pace.may_begin_batch(reports.len()) {
-            let mut round = plan_dispatch_batch(&shared, &mut slots, &mut list, &mut reports);
+            let mut round = plan_dispatch_batch(&term, &mut slots, &mut list, &mut reports);
             if !round.reports.is_empty() || !round.planned.is_empty() {
                 round.rides =
-                    pace.record_batch_and_check_if_frequent() && !has_waiters_for_batch(&shared, &round).or_stop();
+                    pace.record_batch_and_check_if_frequent() && !has_waiters_for_batch(&term, &round).or_stop();
                 *pace.in_flight_count_mut(&round) += 1;
-                in_flight.push(propose_dispatch_batch(&shared, &term, round));
+                in_flight.push(propose_dispatch_batch(&term, round));
             }
         }
         slots.set_backlog(list.has_changes());
@@ -223,7 +218,6 @@ fn plan_dispatch_batch(
 
 /// Proposes a round, and answers its reports. Returns the reports to repeat, and the runs that were not assigned.
 async fn propose_dispatch_batch(
-    shared: &SharedNodeState,
     term: &LeaderTerm,
     DispatchBatch { reports, planned, rides }: DispatchBatch,
 ) -> DispatchBatch {
@@ -233,17 +227,17 @@ async fn propose_dispatch_batch(
         items.push(CommandWithOrigin::from_leader(Command::Assign { items: assignments }));
     }
     let mut results = if rides {
-        shared.replica.propose_within_delay(BATCH_INTERVAL, items).await
+        term.replica.propose_within_delay(BATCH_INTERVAL, items).await
     } else {
-        shared.replica.propose_internal(items).await
+        term.replica.propose_internal(items).await
     };
     let assigned = results.split_off(reports.len().min(results.len())).pop();
-    let reports = reports::answer_all(shared, term, reports, results);
+    let reports = reports::answer_all(term, &term.reports, reports, results);
     let count = planned.len();
-    let planned = unassigned_items(shared, term, planned, assigned).await;
+    let planned = unassigned_items(term, planned, assigned).await;
     // A worker whose token has just expired gets nothing. Its stream ends soon. Runs that their group has blocked are not tried again.
     let is_ready = |planned: &PlannedAssignment| {
-        let run = state::read_run(&shared.replica.shared_view(), planned.item.run).or_stop();
+        let run = state::read_run(&term.replica.shared_view(), planned.item.run).or_stop();
         run.is_some_and(|run| run.state.is_ready())
     };
     if !reports.is_empty() || (planned.len() == count && planned.iter().any(is_ready)) {
@@ -254,7 +248,6 @@ async fn propose_dispatch_batch(
 
 /// Returns the items of an `Assign` that were not assigned, or not certainly. Effects tell of those that were.
 pub(super) async fn unassigned_items<T>(
-    shared: &SharedNodeState,
     term: &LeaderTerm,
     mut items: Vec<T>,
     result: Option<Result<Reply, ProposeError>>,
@@ -263,12 +256,12 @@ pub(super) async fn unassigned_items<T>(
         Some(Ok(Reply::Assigned(tokens))) => {
             let mut tokens = tokens.into_iter();
             items.retain(|_| tokens.next().flatten().is_none());
-            shared.counters.refused.add(items.len() as u64);
+            term.counters.refused.add(items.len() as u64);
         }
         Some(Err(ProposeError::Unknown { reason })) => {
             tracing::warn!(reason, term = term.number, "outcome of assignment unknown");
             // The slots stay reserved until the tables are up to date.
-            while let Err(e) = shared.replica.read_barrier().await {
+            while let Err(e) = term.replica.read_barrier().await {
                 tracing::info!(error = %e, term = term.number, "read barrier failed, retrying");
                 sleep(RETRY_DELAY).await;
             }

@@ -3,7 +3,7 @@
 use super::LeaderTerm;
 use super::link::Link;
 use super::starts::AssignedAttempt;
-use crate::shared::{SharedNodeState, StopOnFault};
+use crate::shared::StopOnFault;
 use crate::state;
 use prost::Message as _;
 use sched_core::ids::{AttemptToken, RunId, SessionId};
@@ -20,10 +20,10 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 const MESSAGE_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Forwards effects until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
+pub(super) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     loop {
         match effects.recv().await {
-            Ok(batch) => forward_effects(&shared, &term, &batch).or_stop(),
+            Ok(batch) => forward_effects(&term, &batch).or_stop(),
             Err(RecvError::Lagged(missed)) => {
                 tracing::debug!(missed, term = term.number, "effects missed, rescanning all duties");
                 term.ticker.request_full_scan();
@@ -31,7 +31,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut
                 term.expand.notify_one();
                 term.releaser.request_scan(None, None);
                 term.notify.notify_one();
-                resend_assigned_runs(&shared, &term).or_stop();
+                resend_assigned_runs(&term).or_stop();
             }
             // The replica has stopped, and this duty will be stopped soon.
             Err(RecvError::Closed) => std::future::pending().await,
@@ -39,7 +39,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut
     }
 }
 
-fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), StorageFault> {
+fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), StorageFault> {
     let mut messages: BTreeMap<SessionId, ToWorker> = BTreeMap::new();
     let mut view = None;
     for effect in batch {
@@ -51,17 +51,17 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
             LeaderHint::RunReady(place) if place.class == PARENT_CLASS => term.expand.notify_one(),
             LeaderHint::WakeDispatcher => term.expand.notify_one(),
             LeaderHint::StartAttempt { run, token, session, .. } => {
-                shared.counters.assigned.add(1);
-                let view = view.get_or_insert_with(|| shared.replica.shared_view());
+                term.counters.assigned.add(1);
+                let view = view.get_or_insert_with(|| term.replica.shared_view());
                 let assigned = AssignedAttempt { run: *run, token: *token, session: *session };
-                if let Some(start) = assigned.build_start_message(shared, term, view)? {
+                if let Some(start) = assigned.build_start_message(term, view)? {
                     if start.attempt_number == 1 {
-                        let late = shared.clock.now().as_millis() - start.scheduled_at_ms;
+                        let late = term.clock.now().as_millis() - start.scheduled_at_ms;
                         // A backfill is not late. The first condition saves a read for most runs.
                         let is_backfill = late > sched_core::limits::MISSED_THRESHOLD_MS
                             && crate::state::read_run(&*view, *run)?.is_some_and(|run| run.origin.is_backfill());
                         let late = if is_backfill { 0 } else { late };
-                        shared.counters.lateness.observe(u64::try_from(late).unwrap_or(0));
+                        term.counters.lateness.observe(u64::try_from(late).unwrap_or(0));
                     }
                     messages.entry(*session).or_default().runs.push(start);
                 }
@@ -70,8 +70,8 @@ fn forward_effects(shared: &SharedNodeState, term: &LeaderTerm, batch: &[LeaderH
                 messages.entry(*session).or_default().kills.push(attempt_to_wire(*run, *token));
             }
             LeaderHint::RunClosed { state, .. } => match state {
-                RunState::Finished => shared.counters.finished.add(1),
-                RunState::Failed => shared.counters.failed.add(1),
+                RunState::Finished => term.counters.finished.add(1),
+                RunState::Failed => term.counters.failed.add(1),
                 // Cancelled.
                 _ => {}
             },
@@ -119,10 +119,10 @@ pub(super) fn send_in_parts(link: &Link, message: ToWorker) {
 }
 
 /// Sends all connected workers their runs again. This is safe because a worker starts each token only once.
-fn resend_assigned_runs(shared: &SharedNodeState, term: &LeaderTerm) -> Result<(), StorageFault> {
-    let view = shared.replica.view();
+fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
+    let view = term.replica.view();
     for (session, link) in term.registry.connected_sessions() {
-        let message = assigned_runs_message(shared, term, &view, session, |_, _| false)?;
+        let message = assigned_runs_message(term, &view, session, |_, _| false)?;
         send_in_parts(&link, message);
     }
     Ok(())
@@ -130,7 +130,6 @@ fn resend_assigned_runs(shared: &SharedNodeState, term: &LeaderTerm) -> Result<(
 
 /// Returns the starts and kills for all runs of a session, except for those that its worker `knows`.
 pub(super) fn assigned_runs_message(
-    shared: &SharedNodeState,
     term: &LeaderTerm,
     view: &impl View,
     session: SessionId,
@@ -148,7 +147,7 @@ pub(super) fn assigned_runs_message(
             continue;
         }
         let assigned = AssignedAttempt { run: id, token, session };
-        message.runs.extend(assigned.build_start_message(shared, term, view)?);
+        message.runs.extend(assigned.build_start_message(term, view)?);
         if run.stopping.is_some() {
             message.kills.push(attempt_to_wire(id, token));
         }

@@ -21,22 +21,22 @@ const PARENTS_PER_ROUND_MAX: usize = 8;
 const FORGET_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// Expands ready parents until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     let mut forget_at = Instant::now();
     loop {
         if forget_at <= Instant::now() {
             forget_at = Instant::now() + FORGET_INTERVAL;
-            let (view, now) = (shared.replica.view(), shared.clock.now());
+            let (view, now) = (term.replica.view(), term.clock.now());
             let planned = offload(move || plan_forgetting(&view, now)).await;
-            propose_all(&shared, planned.map(StopOnFault::or_stop).unwrap_or_default()).await;
+            propose_all(&term, planned.map(StopOnFault::or_stop).unwrap_or_default()).await;
         }
-        let view = shared.replica.view();
+        let view = term.replica.view();
         let planned = offload(move || plan_expansions(&view)).await;
         let commands = planned.map(StopOnFault::or_stop).unwrap_or_default();
         if commands.is_empty() {
             // Either outcome begins the next round.
             let _ = timeout_at(forget_at, term.expand.notified()).await;
-        } else if !propose_all(&shared, commands).await {
+        } else if !propose_all(&term, commands).await {
             sleep(RETRY_DELAY).await;
         }
     }

@@ -20,7 +20,7 @@ pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snaps
     let own_hashes = meta.compare.map(|point| ComparePoint { log_index: point.index, hash: point.hash });
     let mut replica_hashes = BTreeMap::from([(0, own_hashes.into())]);
     if let Some(term) = term {
-        replica_hashes.extend(term.replicas().iter().map(|(node, replica)| (*node, replica.compare.clone())));
+        replica_hashes.extend(term.replicas.lock().iter().map(|(node, replica)| (*node, replica.compare.clone())));
     }
     let bootstrap = Some(shared.replica.watch_bootstrap_state().borrow().clone());
     Snapshot {
@@ -61,11 +61,11 @@ pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Ve
         let id = member.node.0;
         MemberHealth {
             member,
-            disk_low: term.is_some_and(|term| term.voters_with_low_disk().contains(&id)),
-            worker_fault: term.and_then(|term| term.faulty_workers().get(&id).cloned()),
+            disk_low: term.is_some_and(|term| term.low_disks.lock().contains(&id)),
+            worker_fault: term.and_then(|term| term.faulty_workers.lock().get(&id).cloned()),
             clock_ahead_ms: term
-                .and_then(|term| Some(term.clock_skews().iter().find(|skew| skew.node == id)?.ahead_ms)),
-            zone_data: term.and_then(|term| Some(term.members().get(&id)?.zone_data.clone())),
+                .and_then(|term| Some(term.clocks.lock().iter().find(|skew| skew.node == id)?.ahead_ms)),
+            zone_data: term.and_then(|term| Some(term.members.lock().get(&id)?.zone_data.clone())),
         }
     };
     members.into_iter().map(health).collect()

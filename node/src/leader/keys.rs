@@ -27,16 +27,16 @@ const SECRETS_PER_REENCRYPTION_BATCH: usize = 50;
 const DELAY_BETWEEN_REENCRYPTION_BATCHES: Duration = Duration::from_millis(20);
 
 /// Keeps the record of keys and the secrets up to date until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
-    let mut changes = shared.watchers.access_changes();
+pub(super) async fn run(term: Arc<LeaderTerm>) {
+    let mut changes = term.watchers.access_changes();
     let mut sealed_for = None;
     loop {
         changes.borrow_and_update();
-        fetch_newest_key(&shared).await;
-        record_key(&shared, &term).await;
-        let epoch = state::read_cluster_key_record(&shared.replica.view()).or_stop().epoch();
+        fetch_newest_key(&term).await;
+        record_key(&term).await;
+        let epoch = term.key_record().epoch();
         if sealed_for != Some(epoch) {
-            match reencrypt_secrets(&shared).await {
+            match reencrypt_secrets(&term).await {
                 Ok(()) => sealed_for = Some(epoch),
                 Err(e) => {
                     tracing::info!(error = %e, term = term.number, "secrets not encrypted with the newest key, retrying");
@@ -50,7 +50,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
 
 /// Gets the newest cluster key from the other members, if this node does not have it.
 async fn fetch_newest_key(shared: &SharedNodeState) {
-    let trust = state::read_cluster_key_record(&shared.replica.view()).or_stop();
+    let trust = shared.key_record();
     let Some((epoch, newest)) = trust.keys.last_key_value() else {
         return;
     };
@@ -84,15 +84,15 @@ fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 1
 }
 
 /// Records the leader's cluster key if the state does not know it: the first one, or a new one after all copies were lost.
-async fn record_key(shared: &SharedNodeState, term: &LeaderTerm) {
-    let trust = state::read_cluster_key_record(&shared.replica.view()).or_stop();
-    let fingerprint = shared.keys.fingerprint();
+async fn record_key(term: &LeaderTerm) {
+    let trust = term.key_record();
+    let fingerprint = term.keys.fingerprint();
     // A node that was off during a rotation has an invalid key until it gets the newest one.
     if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
         return;
     }
     let change = AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens: false };
-    match propose_one(shared, Command::Access(Box::new(change))).await {
+    match propose_one(term, Command::Access(Box::new(change))).await {
         Ok(_) => tracing::info!(%fingerprint, term = term.number, "cluster key recorded"),
         Err(e) => tracing::info!(error = %e, term = term.number, "cluster key not recorded, retrying"),
     }

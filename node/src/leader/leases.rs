@@ -2,7 +2,7 @@
 
 use super::registry::DueSessionExpiry;
 use super::{LeaderTerm, RETRY_DELAY, propose_until_complete};
-use crate::shared::{SharedNodeState, StopOnFault};
+use crate::shared::StopOnFault;
 use crate::state;
 use futures::{StreamExt, stream};
 use sched_core::Rejection;
@@ -21,7 +21,7 @@ const CONCURRENT_EXPIRIES_MAX: usize = 256;
 const CONFIRM_INTERVAL_MIN: Duration = Duration::from_millis(100);
 
 /// Confirms heartbeats. One quorum check, started after their receipt, serves all workers, so a deposed leader cannot extend a lease.
-pub(super) async fn confirm_heartbeats(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn confirm_heartbeats(term: Arc<LeaderTerm>) {
     loop {
         term.registry.beat.notified().await;
         let beats = term.registry.take_heartbeats();
@@ -29,7 +29,7 @@ pub(super) async fn confirm_heartbeats(shared: Arc<SharedNodeState>, term: Arc<L
             continue;
         }
         // Confirm only the leadership: a worker is not to blame for tables that lag behind.
-        match shared.replica.confirm_leadership().await {
+        match term.replica.confirm_leadership().await {
             Ok(()) => term.registry.confirm_heartbeats(beats),
             // Unconfirmed heartbeats are not acknowledged. The workers send new ones.
             Err(e) => tracing::warn!(error = %e, term = term.number, "heartbeats not confirmed"),
@@ -39,22 +39,22 @@ pub(super) async fn confirm_heartbeats(shared: Arc<SharedNodeState>, term: Arc<L
 }
 
 /// Takes back the runs of silent workers as their leases expire.
-pub(super) async fn expire_sessions(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn expire_sessions(term: Arc<LeaderTerm>) {
     let registry = &term.registry;
     loop {
-        let wait = registry.time_until_next_expiry(shared.clock.since_boot()).unwrap_or(LEASE_CHECK_INTERVAL);
+        let wait = registry.time_until_next_expiry(term.clock.since_boot()).unwrap_or(LEASE_CHECK_INTERVAL);
         tokio::time::sleep(wait.clamp(RETRY_DELAY, LEASE_CHECK_INTERVAL)).await;
-        if !registry.has_worker_missed_heartbeat(shared.clock.since_boot())
-            || shared.replica.confirm_leadership().await.is_err()
+        if !registry.has_worker_missed_heartbeat(term.clock.since_boot())
+            || term.replica.confirm_leadership().await.is_err()
         {
             continue;
         }
-        let expiries = stream::iter(registry.expire_due_leases(shared.clock.since_boot()));
-        expiries.for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&shared, &term, expiry)).await;
+        let expiries = stream::iter(registry.expire_due_leases(term.clock.since_boot()));
+        expiries.for_each_concurrent(CONCURRENT_EXPIRIES_MAX, |expiry| expire_session(&term, expiry)).await;
     }
 }
 
-async fn expire_session(shared: &SharedNodeState, term: &LeaderTerm, expiry: DueSessionExpiry) {
+async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
     let session = expiry.session;
     if expiry.is_first {
         tracing::warn!(%session, worker = expiry.worker, term = term.number, "worker lease expired");
@@ -66,13 +66,13 @@ async fn expire_session(shared: &SharedNodeState, term: &LeaderTerm, expiry: Due
     };
     // Any other rejection means that the session was opened again.
     let has_expired = matches!(
-        propose_until_complete(shared, command).await,
+        propose_until_complete(term, command).await,
         Ok(()) | Err(ProposeError::Reject(Rejection::NoSession { .. }))
     );
     if has_expired && expiry.is_first {
-        shared.counters.sessions_expired.add(1);
+        term.counters.sessions_expired.add(1);
     }
-    match state::session(&shared.replica.view(), session).or_stop() {
+    match state::session(&term.replica.view(), session).or_stop() {
         None => term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
         Some(stays) => match stays.silence {
             Some(silence) => term.registry.schedule_next_expiry(session, stays.opened_at_position, silence),

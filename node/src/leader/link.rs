@@ -1,7 +1,7 @@
 //! The leader's side of a worker connection: sends messages, and receives output that was asked for.
 
 use crate::shares::{Holder, Pool};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_proto::worker::{OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -80,10 +80,6 @@ impl Link {
         self.gone.cancelled().await;
     }
 
-    fn lock_pending_output_requests(&self) -> MutexGuard<'_, HashMap<u64, oneshot::Sender<OutputChunk>>> {
-        self.outputs.lock()
-    }
-
     /// Requests a piece of output. Sets the number of the request.
     pub(crate) async fn request_output(
         &self,
@@ -99,7 +95,7 @@ impl Link {
         request.request = self.next_output.fetch_add(1, Ordering::Relaxed);
         let number = request.request;
         {
-            let mut outputs = self.lock_pending_output_requests();
+            let mut outputs = self.outputs.lock();
             outputs.retain(|_, waiting| !waiting.is_closed());
             if outputs.len() >= PENDING_OUTPUT_REQUESTS_MAX {
                 return Err(OutputError::Busy);
@@ -115,7 +111,7 @@ impl Link {
 
     /// Delivers a piece of output to its requester.
     pub(crate) fn deliver_output(&self, chunk: OutputChunk) {
-        if let Some(waiting) = self.lock_pending_output_requests().remove(&chunk.request) {
+        if let Some(waiting) = self.outputs.lock().remove(&chunk.request) {
             // The requester may be gone.
             let _ = waiting.send(chunk);
         }

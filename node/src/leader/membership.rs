@@ -9,7 +9,6 @@
 
 use super::LeaderTerm;
 use crate::kubernetes::ordinal;
-use crate::shared::SharedNodeState;
 use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_can_vote, check_quorum};
 use sched_core::NodeId;
 use sched_raft::Member;
@@ -43,12 +42,12 @@ struct MembershipState<'a> {
 }
 
 /// Changes the members until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
-    let (replica, mut logged) = (&shared.replica, None);
+pub(super) async fn run(term: Arc<LeaderTerm>) {
+    let (replica, mut logged) = (&term.replica, None);
     loop {
         sleep(CHECK_INTERVAL).await;
         let mut set = None;
-        if let Some(own) = shared.stateful_set.get() {
+        if let Some(own) = term.stateful_set.get() {
             let replicas = own.replicas().await;
             if let Err(error) = &replicas
                 && logged.as_ref() != Some(error)

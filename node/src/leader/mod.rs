@@ -19,7 +19,7 @@ mod minute_tick;
 mod monitor_pings;
 pub(crate) mod notify;
 mod outbox;
-mod polls;
+pub(crate) mod polls;
 mod problems;
 mod quorum;
 mod refresh;
@@ -35,19 +35,20 @@ pub(crate) mod upgrade;
 
 pub(crate) use keys::reencrypt_secrets;
 pub(crate) use link::OutputError;
-pub(crate) use sessions::WorkerGrpcService;
+pub(crate) use sessions::serve_stream;
 pub(crate) use starts::{find_secret, may_use_secret};
 
 use crate::auth::Authenticator;
 use crate::reporter;
 use crate::shared::{SharedNodeState, StopOnFault};
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use registry::WorkerRegistry;
 use sched_core::Timestamp;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_proto::v1::{Node, ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
 use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Deref;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -57,6 +58,8 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+/// Timeout for handing over leadership.
+const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a duty repeats a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
@@ -64,8 +67,9 @@ const RETRY_DELAY: Duration = Duration::from_millis(50);
 /// several runs, so under load they share one.
 const BATCH_INTERVAL: Duration = Duration::from_millis(30);
 
-/// One term of this node as leader.
+/// One term of this node as leader. It dereferences to the state that all layers share.
 pub(crate) struct LeaderTerm {
+    shared: Arc<SharedNodeState>,
     pub(crate) number: u64,
     /// Leader time at the start of the term. What was due earlier became due under another leader, or under none.
     pub(crate) since: Timestamp,
@@ -89,39 +93,29 @@ pub(crate) struct LeaderTerm {
     /// Voters with low disk space.
     low_disks: Mutex<BTreeSet<u64>>,
     /// Faults that keep the other members' own workers from taking runs, by node id.
-    faulty_workers: Mutex<BTreeMap<u64, WorkerFault>>,
+    pub(crate) faulty_workers: Mutex<BTreeMap<u64, WorkerFault>>,
     /// Latest clock comparison with the other voters.
-    clocks: Mutex<Vec<clocks::ClockSkew>>,
+    pub(crate) clocks: Mutex<Vec<clocks::ClockSkew>>,
     /// Latest status of the other members, by node id.
     members: Mutex<BTreeMap<u64, Node>>,
     /// Latest state of the other members' replicas, by node id.
     replicas: Mutex<BTreeMap<u64, ReplicaState>>,
 }
 
+impl Deref for LeaderTerm {
+    type Target = SharedNodeState;
+
+    fn deref(&self) -> &SharedNodeState {
+        &self.shared
+    }
+}
+
 impl LeaderTerm {
-    /// Returns the latest state of the other members' replicas, by node id.
-    pub(crate) fn replicas(&self) -> MutexGuard<'_, BTreeMap<u64, ReplicaState>> {
-        self.replicas.lock()
-    }
-
-    /// Returns the voters that reported low disk space.
-    pub(crate) fn voters_with_low_disk(&self) -> MutexGuard<'_, BTreeSet<u64>> {
-        self.low_disks.lock()
-    }
-
-    /// Returns the reported faults of the other members' own workers, by node id.
-    pub(crate) fn faulty_workers(&self) -> MutexGuard<'_, BTreeMap<u64, WorkerFault>> {
-        self.faulty_workers.lock()
-    }
-
-    /// Latest status of the other members, by node id.
-    pub(crate) fn members(&self) -> MutexGuard<'_, BTreeMap<u64, Node>> {
-        self.members.lock()
-    }
-
-    /// Latest clock comparison with the other voters.
-    pub(crate) fn clock_skews(&self) -> MutexGuard<'_, Vec<clocks::ClockSkew>> {
-        self.clocks.lock()
+    /// Tries to make another voter the leader.
+    async fn hand_over(&self) {
+        if let Err(e) = self.replica.transfer_leadership(HAND_OVER_TIMEOUT).await {
+            tracing::warn!(error = %e, term = self.number, "leadership not handed over");
+        }
     }
 
     /// Whether clock differences keep this leader from firing tasks.
@@ -149,10 +143,6 @@ impl Leadership {
     /// Returns the current term, while this node leads.
     pub(crate) fn term(&self) -> Option<Arc<LeaderTerm>> {
         self.term.lock().clone()
-    }
-
-    fn set_term(&self, term: Option<Arc<LeaderTerm>>) {
-        *self.term.lock() = term;
     }
 }
 
@@ -215,6 +205,7 @@ impl LeaderJobs {
         let [effects, dispatch, signals, closed] = [(); 4].map(|()| shared.replica.subscribe_to_effects());
         let (reports, queue) = reports::new_queue();
         let term = Arc::new(LeaderTerm {
+            shared: shared.clone(),
             number,
             since: shared.clock.begin_term(),
             began: Instant::now(),
@@ -239,28 +230,28 @@ impl LeaderJobs {
         });
         tracing::info!(node = %shared.replica.node(), term = number, workers = term.registry.len(), "leading");
         let mut tasks = JoinSet::new();
-        tasks.spawn(effects::run(shared.clone(), term.clone(), effects));
-        tasks.spawn(notify::run(shared.clone(), term.clone()));
-        tasks.spawn(monitor_pings::run(shared.clone(), term.clone(), signals));
-        tasks.spawn(traces::run(shared.clone(), term.clone(), closed));
-        tasks.spawn(ticker::run(shared.clone(), term.clone()));
-        tasks.spawn(dispatcher::run(shared.clone(), term.clone(), dispatch, queue));
-        tasks.spawn(expander::run(shared.clone(), term.clone()));
-        tasks.spawn(releaser::run(shared.clone(), term.clone()));
-        tasks.spawn(spool_release::run(shared.clone(), term.clone()));
-        tasks.spawn(leases::confirm_heartbeats(shared.clone(), term.clone()));
-        tasks.spawn(leases::expire_sessions(shared.clone(), term.clone()));
+        tasks.spawn(effects::run(term.clone(), effects));
+        tasks.spawn(notify::run(term.clone()));
+        tasks.spawn(monitor_pings::run(term.clone(), signals));
+        tasks.spawn(traces::run(term.clone(), closed));
+        tasks.spawn(ticker::run(term.clone()));
+        tasks.spawn(dispatcher::run(term.clone(), dispatch, queue));
+        tasks.spawn(expander::run(term.clone()));
+        tasks.spawn(releaser::run(term.clone()));
+        tasks.spawn(spool_release::run(term.clone()));
+        tasks.spawn(leases::confirm_heartbeats(term.clone()));
+        tasks.spawn(leases::expire_sessions(term.clone()));
         tasks.spawn(janitor::run(shared.clone()));
         tasks.spawn(minute_tick::run(shared.clone()));
-        tasks.spawn(keys::run(shared.clone(), term.clone()));
-        tasks.spawn(refresh::run(shared.clone(), term.clone()));
-        tasks.spawn(calendar_sync::run(shared.clone(), term.clone()));
-        tasks.spawn(clocks::run(shared.clone(), term.clone()));
-        tasks.spawn(disk_guard::run(shared.clone(), term.clone()));
-        tasks.spawn(problems::run(shared.clone(), term.clone()));
-        tasks.spawn(upgrade::run(shared.clone(), term.clone()));
-        tasks.spawn(membership::run(shared.clone(), term.clone()));
-        leadership.set_term(Some(term.clone()));
+        tasks.spawn(keys::run(term.clone()));
+        tasks.spawn(refresh::run(term.clone()));
+        tasks.spawn(calendar_sync::run(term.clone()));
+        tasks.spawn(clocks::run(term.clone()));
+        tasks.spawn(disk_guard::run(term.clone()));
+        tasks.spawn(problems::run(term.clone()));
+        tasks.spawn(upgrade::run(term.clone()));
+        tasks.spawn(membership::run(term.clone()));
+        *leadership.term.lock() = Some(term.clone());
         Self { term, tasks }
     }
 
@@ -268,7 +259,7 @@ impl LeaderJobs {
     /// tables.
     async fn stop(mut self, leadership: &Leadership) {
         let shared = &leadership.auth.shared;
-        leadership.set_term(None);
+        *leadership.term.lock() = None;
         self.tasks.shutdown().await;
         self.term.registry.close(shared.remote_leader_address().unwrap_or_default());
         shared.clock.end_term();

@@ -36,12 +36,12 @@ const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 8192, in_flight: 64, in_flight_per_host: 32 };
 
 /// Sends heartbeats until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
-    tokio::join!(send_cluster_pings(&shared, &term), send_run_pings(&shared, &term, effects));
+pub(super) async fn run(term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
+    tokio::join!(send_cluster_pings(&term), send_run_pings(&term, effects));
 }
 
-async fn send_cluster_pings(shared: &SharedNodeState, term: &LeaderTerm) {
-    let url = &shared.config.heartbeat_url;
+async fn send_cluster_pings(term: &LeaderTerm) {
+    let url = &term.config.heartbeat_url;
     if url.is_empty() {
         return std::future::pending().await;
     }
@@ -49,30 +49,30 @@ async fn send_cluster_pings(shared: &SharedNodeState, term: &LeaderTerm) {
     period.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         period.tick().await;
-        match unhealthy_reason(shared, term).await {
+        match unhealthy_reason(term).await {
             Some(reason) => {
                 tracing::warn!(reason, term = term.number, "no heartbeat, because the scheduler does not work")
             }
-            None => send_with_retry(shared, &MonitorPing::for_cluster(url)).await,
+            None => send_with_retry(term, &MonitorPing::for_cluster(url)).await,
         }
     }
 }
 
 /// Returns what keeps the scheduler from starting tasks, if anything does.
-async fn unhealthy_reason(shared: &SharedNodeState, term: &LeaderTerm) -> Option<String> {
-    let mut snapshot = health_snapshot::take(shared, Some(term));
-    snapshot.quorum_error = shared.replica.confirm_leadership().await.err().map(|error| error.to_string());
-    snapshot.is_overdue = health_snapshot::is_overdue(shared).await;
+async fn unhealthy_reason(term: &LeaderTerm) -> Option<String> {
+    let mut snapshot = health_snapshot::take(term, Some(term));
+    snapshot.quorum_error = term.replica.confirm_leadership().await.err().map(|error| error.to_string());
+    snapshot.is_overdue = health_snapshot::is_overdue(term).await;
     health::examine(&snapshot).into_iter().find(Finding::stops_ping).map(|finding| finding.text)
 }
 
-async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
+async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
     let (mut outbox, mut addresses, mut in_flight) =
         (Outbox::new(LIMITS), Shares::default(), JoinSet::<(InFlight, Place)>::new());
     loop {
         let has_changed = tokio::select! {
             batch = effects.recv() => match batch {
-                Ok(batch) => enqueue_pings(shared, &batch, &mut outbox).or_stop(),
+                Ok(batch) => enqueue_pings(term, &batch, &mut outbox).or_stop(),
                 Err(RecvError::Lagged(lost)) => {
                     tracing::warn!(lost, term = term.number, "effects missed, some heartbeats of runs are lost");
                     false
@@ -93,7 +93,7 @@ async fn send_run_pings(shared: &Arc<SharedNodeState>, term: &LeaderTerm, mut ef
         }
         // Signals to one address go one after the other, because an end before its start would count as a new start.
         while let Some(((address, signal), places)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
-            let (shared, places) = (shared.clone(), (places, addresses.take(address)));
+            let (shared, places) = (term.shared.clone(), (places, addresses.take(address)));
             in_flight.spawn(async move {
                 send_with_retry(&shared, &signal).await;
                 // This loop drops them. An address that became free during its search could let a later signal pass an earlier one.

@@ -64,8 +64,8 @@ pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
 const REPEATED_PER_KIND_MAX: usize = 4000;
 
 /// Sends notifications until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
-    let sender = Arc::new(Sender::new(&shared));
+pub(super) async fn run(term: Arc<LeaderTerm>) {
+    let sender = Arc::new(Sender::new(&term));
     let (mut lanes, mut outbox, mut in_flight) = (Lanes::new(LIMITS.waiting), Outbox::new(LIMITS), JoinSet::new());
     let (mut next, mut repeat_at) = (0, Instant::now());
     let (mut done, mut finished, mut again) = (Vec::new(), Vec::new(), Vec::new());
@@ -73,14 +73,14 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
     let mut pauses = BTreeMap::<String, Instant>::new();
     loop {
         if !done.is_empty() {
-            done = delete_notices(&shared, done).await;
+            done = delete_notices(&term, done).await;
         }
         // A lane continues only after the deletion, so that a new leader repeats at most its last message.
         if done.is_empty() {
             finished.drain(..).for_each(|lane| lanes.finish(lane));
         }
         let (now, deleted_later) = (Instant::now(), done.len());
-        for (way, number) in read_work(&shared.replica.view(), &mut next, now >= repeat_at).or_stop() {
+        for (way, number) in read_work(&term.replica.view(), &mut next, now >= repeat_at).or_stop() {
             done.extend(lanes.push(way, number, now));
         }
         if now >= repeat_at {
@@ -92,7 +92,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             finished.push(dropped.way.lane);
             done.extend(dropped.numbers);
         }
-        shared.counters.notices_dropped.add((done.len() - deleted_later) as u64);
+        term.counters.notices_dropped.add((done.len() - deleted_later) as u64);
         pauses.retain(|_, end| *end + PROBLEMS_HEAD_START > now);
         let due_at = |batch: &Batch| {
             let allowed_at = match pauses.get(&batch.way.to.to_string()) {
@@ -103,7 +103,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             batch.not_before.max(allowed_at)
         };
         while let Some((mut batch, places)) = outbox.take(|batch| due_at(batch) <= now) {
-            let (shared, sender) = (shared.clone(), sender.clone());
+            let (shared, sender) = (term.shared.clone(), sender.clone());
             in_flight.spawn(async move {
                 let is_done = deliver(&shared, &sender, &mut batch).await;
                 drop(places);

@@ -17,7 +17,6 @@ use connection::{Poll, PolledConnection};
 use parking_lot::Mutex;
 use sched_core::access::Principal;
 use sched_core::ids::{AttemptToken, RunId};
-use sched_proto::convert;
 use sched_proto::v1::FailureKind;
 use sched_proto::worker::{PollReply, PollRequest};
 use std::collections::BTreeMap;
@@ -63,10 +62,9 @@ struct Poller {
 }
 
 /// Answers a poll.
-pub(super) async fn answer(leadership: &Leadership, caller: Caller, request: PollRequest) -> Result<PollReply, Status> {
-    let shared = leadership.auth.shared.clone();
+pub(crate) async fn answer(leadership: &Leadership, caller: Caller, request: PollRequest) -> Result<PollReply, Status> {
     let poll = Poll::read(request)?;
-    let term = leadership.term().ok_or_else(|| convert::status_from_failure(&convert::not_leader(None)))?;
+    let term = leadership.term().ok_or_else(|| status::not_leader(None))?;
     let ended = CancellationToken::new();
     let _ends_with_this_call = ended.clone().drop_guard();
     let connection = register_poll(&term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
@@ -75,7 +73,7 @@ pub(super) async fn answer(leadership: &Leadership, caller: Caller, request: Pol
         let mut slot = ended.run_until_cancelled(connection.lock()).await.ok_or_else(replaced_error)?;
         let connection = match slot.take().filter(|connection| connection.can_serve(&poll)) {
             Some(connection) => connection,
-            None => PolledConnection::open(shared, term, &caller, &poll).await?,
+            None => PolledConnection::open(term, &caller, &poll).await?,
         };
         let answer = ended.run_until_cancelled(slot.insert(connection).answer(poll)).await;
         answer.ok_or_else(replaced_error)?

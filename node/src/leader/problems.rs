@@ -6,7 +6,7 @@
 mod stalls;
 
 use super::{LeaderTerm, health_snapshot, propose_one};
-use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::{health, state};
 use sched_core::command::Command;
 use sched_core::explain::describe_worker_requirements;
@@ -62,17 +62,17 @@ struct Observer {
 }
 
 /// Opens, reviews and closes problems until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     let mut observer = Observer::default();
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (node, leader) = (shared.clone(), term.clone());
-        let round = offload(move || (observer.plan_round(&node, &leader).or_stop(), observer));
+        let leader = term.clone();
+        let round = offload(move || (observer.plan_round(&leader).or_stop(), observer));
         // A panic is logged.
         let (commands, next) = round.await.unwrap_or_default();
         observer = next;
         for command in commands {
-            if let Err(e) = propose_one(&shared, command).await {
+            if let Err(e) = propose_one(&term, command).await {
                 tracing::info!(error = %e, term = term.number, "problems not recorded, retrying");
                 break;
             }
@@ -81,8 +81,8 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
 }
 
 impl Observer {
-    fn plan_round(&mut self, shared: &SharedNodeState, term: &LeaderTerm) -> Result<Vec<Command>, StorageFault> {
-        let (view, now) = (shared.replica.view(), shared.clock.now());
+    fn plan_round(&mut self, term: &LeaderTerm) -> Result<Vec<Command>, StorageFault> {
+        let (view, now) = (term.replica.view(), term.clock.now());
         let meta = state::read_counters_and_flags(&view)?;
         // A restored cluster reports nothing before it is started.
         if meta.restored_from.is_some() {
@@ -93,7 +93,7 @@ impl Observer {
             known.extend(Problem::scan(&view, keys::Problem::with(kind as u8).all(), OBSERVED_PER_KIND_MAX)?);
         }
         let mut found = Findings::new();
-        for finding in health::examine(&health_snapshot::take(shared, Some(term))) {
+        for finding in health::examine(&health_snapshot::take(term, Some(term))) {
             let report = Report::observed(&finding.text, finding.advice);
             found.extend(finding.grace_period().map(|period| (finding.id(), (report, period))));
         }

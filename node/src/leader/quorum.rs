@@ -4,7 +4,6 @@
 
 use super::{clocks, notify};
 use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
 use futures::future::join_all;
 use sched_core::channel::{Channel, Format};
 use sched_core::config::Config;
@@ -92,13 +91,8 @@ fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
 
 /// Whether this node speaks for those that it reaches. A restored cluster says nothing before it is started.
 async fn should_send_alarm(shared: &SharedNodeState) -> bool {
-    let (receivers, restored) = {
-        let view = shared.replica.view();
-        let config = Config::read(&view).or_stop();
-        let is_restored = state::read_counters_and_flags(&view).or_stop().restored_from.is_some();
-        (config.default_channels().len(), is_restored)
-    };
-    if receivers == 0 || restored {
+    let config = Config::read(&shared.replica.view()).or_stop();
+    if config.default_channels().is_empty() || shared.metadata().restored_from.is_some() {
         return false;
     }
     let this = shared.replica.node();

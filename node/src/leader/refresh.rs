@@ -5,7 +5,7 @@
 
 use super::{LeaderTerm, propose_one, propose_until_complete};
 use crate::calendars::CalendarCache;
-use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;
 use sched_core::StorageFault;
@@ -31,29 +31,28 @@ const TASKS_PER_RECOMPUTE_BATCH: usize = ITEMS_PER_COMMAND_MAX;
 const DELAY_BETWEEN_RECOMPUTE_BATCHES: Duration = Duration::from_millis(20);
 
 /// Checks for changes until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     let mut calendars = None;
     for look in 0u32.. {
-        let meta = state::read_counters_and_flags(&shared.replica.view()).or_stop();
-        let own =
-            if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 { shared.zones.refresh() } else { shared.zones.version() };
+        let meta = term.metadata();
+        let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 { term.zones.refresh() } else { term.zones.version() };
         if own.version != meta.zone_data {
             if meta.zone_data.is_empty() {
                 // A new cluster, without tasks yet; or its time was set back.
-                recompute_run_times(&shared, &term, TaskSelection::All).await;
-                release_runs_delayed_by_clock_reset(&shared, &term).await;
+                recompute_run_times(&term, TaskSelection::All).await;
+                release_runs_delayed_by_clock_reset(&term).await;
             } else if own.version > meta.zone_data {
                 tracing::info!(from = meta.zone_data, to = own.version, "newer time zone data, recomputing run times");
-                recompute_run_times(&shared, &term, TaskSelection::Zoned).await;
+                recompute_run_times(&term, TaskSelection::Zoned).await;
             }
             let command = Command::SetZoneData { version: own.version };
-            if let Err(e) = propose_one(&shared, command).await {
+            if let Err(e) = propose_one(&term, command).await {
                 tracing::info!(error = %e, term = term.number, "time zone data version not recorded, retrying");
             }
         }
         // Also at the first look, because the last leader may not have finished its walk.
         if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
-            recompute_run_times(&shared, &term, TaskSelection::Moving).await;
+            recompute_run_times(&term, TaskSelection::Moving).await;
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -70,10 +69,10 @@ enum TaskSelection {
     Moving,
 }
 
-async fn recompute_run_times(shared: &Arc<SharedNodeState>, term: &LeaderTerm, which: TaskSelection) {
+async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
     let mut from = Vec::new();
     loop {
-        let (view, zones) = (shared.replica.view(), shared.zones.clone());
+        let (view, zones) = (term.replica.view(), term.zones.clone());
         let Ok(page) = offload(move || recompute_page(&view, &zones, which, &from)).await else {
             return;
         };
@@ -88,7 +87,7 @@ async fn recompute_run_times(shared: &Arc<SharedNodeState>, term: &LeaderTerm, w
                 next: Some(next),
                 due: None,
             };
-            match propose_until_complete(shared, command).await {
+            match propose_until_complete(term, command).await {
                 Ok(()) => {
                     tracing::info!(task = %id, name, from = ?status.next, to = ?next, "next run time moved")
                 }
@@ -103,16 +102,16 @@ async fn recompute_run_times(shared: &Arc<SharedNodeState>, term: &LeaderTerm, w
 }
 
 /// Lets runs go on whose delay began at a time that the clock was set back from.
-async fn release_runs_delayed_by_clock_reset(shared: &Arc<SharedNodeState>, term: &LeaderTerm) {
+async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {
-        let view = shared.replica.view();
+        let view = term.replica.view();
         let Ok(page) = offload(move || find_runs_delayed_by_reset(&view, &from)).await else {
             return;
         };
         let (runs, last) = page.or_stop();
         if !runs.is_empty()
-            && let Err(e) = propose_until_complete(shared, Command::Due { runs }).await
+            && let Err(e) = propose_until_complete(term, Command::Due { runs }).await
         {
             tracing::info!(error = %e, term = term.number, "delays were not ended after the clock was set back");
         }
@@ -195,7 +194,7 @@ fn recompute_page(
             }
             continue;
         }
-        let closed = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+        let closed = calendars.for_task(view, zones, &status)?;
         let next = catch_panic(|| {
             let recurrence = compile_schedule(&task.spec, zones).ok()?;
             let occurrences = Occurrences::new(&recurrence, &closed);

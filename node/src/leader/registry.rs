@@ -52,7 +52,7 @@ pub(crate) struct SessionContact {
     pub(crate) ago: Duration,
 }
 
-/// A newly opened session.
+/// What a worker has declared when it opened its session.
 pub(crate) struct SessionParams {
     pub(crate) worker: String,
     pub(crate) journal: u128,
@@ -65,21 +65,12 @@ pub(crate) struct SessionParams {
     pub(crate) namespaces: AllowList,
     /// Takes no new runs.
     pub(crate) draining: bool,
-    /// Log position of the opening.
+    /// Log position of the latest opening. An expiry command names this position.
     pub(crate) opened_at_position: AttemptToken,
 }
 
 struct SessionEntry {
-    worker: String,
-    journal: u128,
-    labels: BTreeMap<String, String>,
-    dedicated: bool,
-    queues: BTreeSet<String>,
-    namespaces: AllowList,
-    /// Log position of the latest opening. An expiry command names it.
-    opened_at_position: AttemptToken,
-    slots: u32,
-    prefetch: u32,
+    params: SessionParams,
     /// Runs that have a slot, with their attempts. Those without one are being assigned.
     held: HashMap<RunId, slots::HeldSlot>,
     /// The suspect among those runs.
@@ -88,8 +79,7 @@ struct SessionEntry {
     reserved: u32,
     /// Latest progress of those runs' attempts.
     progress: HashMap<RunId, (AttemptToken, Progress)>,
-    /// Takes no new runs.
-    draining: bool,
+
     /// An operator has drained it.
     is_drained: bool,
     lease: Lease,
@@ -156,7 +146,7 @@ pub(super) struct DueSessionExpiry {
 }
 
 /// A heartbeat that no quorum has confirmed yet.
-struct PendingHeartbeat {
+pub(super) struct PendingHeartbeat {
     link: Arc<Link>,
     seq: u64,
     received: Duration,
@@ -251,7 +241,9 @@ impl WorkerRegistry {
         state.insert(id, opened, Lease::with_full_duration(now));
         if let Some((known, old)) = known {
             state.update_session(id, |entry| {
-                (entry.held, entry.reserved, entry.progress) = (known.held, known.reserved, known.progress);
+                entry.held = known.held;
+                entry.reserved = known.reserved;
+                entry.progress = known.progress;
                 entry.suspect = known.suspect;
             });
             old.inspect(|old| old.close());
@@ -266,8 +258,9 @@ impl WorkerRegistry {
     /// may be the same worker with a new journal. Between workers of different namespaces, `apply` decides.
     pub(crate) fn namesakes(&self, worker: &str, journal: u128, namespaces: &AllowList) -> Vec<SessionId> {
         let state = self.state.lock();
-        let is_namesake =
-            |entry: &SessionEntry| entry.link.is_some() && entry.journal != journal && entry.namespaces == *namespaces;
+        let is_namesake = |entry: &SessionEntry| {
+            entry.link.is_some() && entry.params.journal != journal && entry.params.namespaces == *namespaces
+        };
         let ids = state.by_name.get(worker).into_iter().flatten().copied();
         ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake)).collect()
     }
@@ -279,7 +272,7 @@ impl WorkerRegistry {
 
     /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
     pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
-        self.state.lock().update_session(id, |entry| entry.draining |= entry.uses_connection(link));
+        self.state.lock().update_session(id, |entry| entry.params.draining |= entry.uses_connection(link));
     }
 
     /// Returns the connection state and lease start of a session.
@@ -288,7 +281,7 @@ impl WorkerRegistry {
         let entry = state.sessions.get(&id)?;
         Some(SessionContact {
             connected: entry.link.is_some(),
-            leaving: entry.draining,
+            leaving: entry.params.draining,
             ago: entry.lease.worker_silence_duration(self.clock.since_boot()),
         })
     }
@@ -296,9 +289,9 @@ impl WorkerRegistry {
     /// Restarts the lease of a session that was opened again while it was being expired.
     pub(super) fn restart_lease(&self, id: SessionId, opened_at_position: AttemptToken) {
         if let Some(entry) = self.state.lock().sessions.get_mut(&id)
-            && entry.opened_at_position <= opened_at_position
+            && entry.params.opened_at_position <= opened_at_position
         {
-            entry.opened_at_position = opened_at_position;
+            entry.params.opened_at_position = opened_at_position;
             entry.lease = Lease::with_full_duration(self.clock.since_boot());
         }
     }
@@ -311,13 +304,13 @@ impl WorkerRegistry {
         silence: WorkerContactLoss,
     ) {
         if let Some(entry) = self.state.lock().sessions.get_mut(&id)
-            && entry.opened_at_position == opened_at_position
+            && entry.params.opened_at_position == opened_at_position
             && entry.lease.expired
         {
             let record_at = Duration::from_millis(silence.ms).saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
             entry.lease.due = record_at.min(Duration::from_millis(silence.next_ms));
             if let Some(link) = entry.link.take() {
-                link.send_and_close(reopen_message("the lease expired: no heartbeat was confirmed in time"));
+                link.send_and_close(refusal_message("the lease expired: no heartbeat was confirmed in time", 1));
             }
         }
     }
@@ -326,7 +319,7 @@ impl WorkerRegistry {
     pub(crate) fn remove(&self, id: SessionId, reason: &str) {
         let removed = self.state.lock().remove(id);
         if let Some((_, Some(link))) = removed {
-            link.send_and_close(reopen_message(reason));
+            link.send_and_close(refusal_message(reason, 1));
         }
     }
 
@@ -353,9 +346,9 @@ impl WorkerRegistry {
     /// Returns the number of connected workers that take runs of users, their slots, and their free slots.
     pub(crate) fn capacity(&self) -> (u32, u64, u64) {
         let state = self.state.lock();
-        let linked = state.sessions.values().filter(|entry| entry.link.is_some() && serves_users(&entry.queues));
+        let linked = state.sessions.values().filter(|entry| entry.link.is_some() && serves_users(&entry.params.queues));
         linked.fold((0, 0, 0), |(workers, slots, free), entry| {
-            (workers + 1, slots + u64::from(entry.slots), free + u64::from(entry.free_slots()))
+            (workers + 1, slots + u64::from(entry.params.slots), free + u64::from(entry.free_slots()))
         })
     }
 
@@ -408,15 +401,15 @@ impl WorkerRegistry {
     }
 
     /// Takes the unconfirmed heartbeats, the newest one of each session.
-    pub(super) fn take_heartbeats(&self) -> PendingHeartbeats {
-        PendingHeartbeats(std::mem::take(&mut self.state.lock().beats))
+    pub(super) fn take_heartbeats(&self) -> BTreeMap<SessionId, PendingHeartbeat> {
+        std::mem::take(&mut self.state.lock().beats)
     }
 
     /// Extends the leases for confirmed heartbeats and acknowledges them to the workers.
-    pub(super) fn confirm_heartbeats(&self, beats: PendingHeartbeats) {
+    pub(super) fn confirm_heartbeats(&self, beats: BTreeMap<SessionId, PendingHeartbeat>) {
         let mut state = self.state.lock();
         state.record_quorum(self.clock.since_boot());
-        for (id, beat) in beats.0 {
+        for (id, beat) in beats {
             // The runs of an expired session are being taken back. Its worker must not take an acknowledgement for a new lease.
             let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
                 continue;
@@ -450,27 +443,18 @@ impl WorkerRegistry {
         let over: Vec<SessionId> = state.sessions.iter().filter_map(is_over).collect();
         let expire = |session| {
             state.update_session(session, |entry| {
-                entry.draining = true;
+                entry.params.draining = true;
                 entry.progress.clear();
                 DueSessionExpiry {
                     session,
-                    opened_at_position: entry.opened_at_position,
-                    worker: entry.worker.clone(),
+                    opened_at_position: entry.params.opened_at_position,
+                    worker: entry.params.worker.clone(),
                     silence: entry.lease.worker_silence_duration(now),
                     is_first: !std::mem::replace(&mut entry.lease.expired, true),
                 }
             })
         };
         over.into_iter().filter_map(expire).collect()
-    }
-}
-
-/// Heartbeats being confirmed.
-pub(super) struct PendingHeartbeats(BTreeMap<SessionId, PendingHeartbeat>);
-
-impl PendingHeartbeats {
-    pub(super) fn is_empty(&self) -> bool {
-        self.0.is_empty()
     }
 }
 
@@ -485,7 +469,8 @@ impl State {
         let full = Lease::with_reconnect_time(now, self.sessions.len());
         for lease in self.sessions.values_mut().map(|entry| &mut entry.lease) {
             if lease.expired {
-                (lease.before, lease.since) = (lease.worker_silence_duration(last), now);
+                lease.before = lease.worker_silence_duration(last);
+                lease.since = now;
             } else {
                 *lease = full;
             }
@@ -497,20 +482,12 @@ impl State {
         self.by_name.entry(opened.worker.clone()).or_default().insert(id);
         let entry = SessionEntry {
             is_drained: self.drained.contains(&opened.worker),
-            worker: opened.worker,
-            journal: opened.journal,
-            labels: opened.labels,
-            dedicated: opened.dedicated,
-            queues: opened.queues,
-            namespaces: opened.namespaces,
-            opened_at_position: opened.opened_at_position,
-            slots: opened.slots,
-            prefetch: opened.prefetch,
+            params: opened,
             held: HashMap::new(),
             suspect: None,
             reserved: 0,
             progress: HashMap::new(),
-            draining: opened.draining,
+
             lease,
             link: None,
         };
@@ -521,10 +498,10 @@ impl State {
     fn remove(&mut self, id: SessionId) -> Option<(SessionEntry, Option<Arc<Link>>)> {
         let link = self.update_session(id, |entry| entry.link.take())?;
         let entry = self.sessions.remove(&id)?;
-        let ids = self.by_name.get_mut(&entry.worker)?;
+        let ids = self.by_name.get_mut(&entry.params.worker)?;
         ids.remove(&id);
         if ids.is_empty() {
-            self.by_name.remove(&entry.worker);
+            self.by_name.remove(&entry.params.worker);
         }
         Some((entry, link))
     }
@@ -541,18 +518,12 @@ impl SessionEntry {
 
     /// Returns the free slots; 0 if the worker is disconnected or leaving.
     fn free_slots(&self) -> u32 {
-        if self.accepts_runs() { self.slots.saturating_sub(self.used_slots()) } else { 0 }
+        if self.accepts_runs() { self.params.slots.saturating_sub(self.used_slots()) } else { 0 }
     }
 
     fn accepts_runs(&self) -> bool {
-        !self.draining && self.link.is_some()
+        !self.params.draining && self.link.is_some()
     }
-}
-
-/// Returns the message that makes a worker open its session again immediately.
-fn reopen_message(reason: &str) -> ToWorker {
-    let refused = Refused { reason: reason.to_owned(), retry_after_ms: 1, new_journal: false };
-    ToWorker { refused: Some(refused), ..ToWorker::default() }
 }
 
 /// Returns the message that redirects a worker to the leader.
@@ -562,3 +533,11 @@ pub(crate) fn redirect_message(leader: String) -> ToWorker {
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the message that ends a connection, and tells its worker when to open its session again.
+pub(super) fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
+    ToWorker {
+        refused: Some(Refused { reason: reason.into(), retry_after_ms, new_journal: false }),
+        ..ToWorker::default()
+    }
+}

@@ -4,7 +4,7 @@
 
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
 use crate::calendars::CalendarCache;
-use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state;
 use futures::future::join_all;
 use parking_lot::Mutex;
@@ -42,7 +42,7 @@ impl ReleaserWaker {
 }
 
 /// Releases runs until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     let wake = &term.releaser;
     wake.request_scan(None, None);
     loop {
@@ -50,10 +50,10 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         // Take these before the view: a later wake-up is handled in the next pass.
         let taken = std::mem::take(&mut *wake.ranges.lock());
         for ranges in Vec::from_iter(taken).chunks(RANGES_PER_ROUND_MAX) {
-            let (view, zones, wanted) = (shared.replica.view(), shared.zones.clone(), ranges.to_vec());
+            let (view, zones, wanted) = (term.replica.view(), term.zones.clone(), ranges.to_vec());
             let planned = offload(move || plan_round(&view, &*zones, wanted)).await;
             if let Ok((commands, rest)) = planned.map(StopOnFault::or_stop) {
-                let results = join_all(commands.into_iter().map(|command| propose_one(&shared, command))).await;
+                let results = join_all(commands.into_iter().map(|command| propose_one(&term, command))).await;
                 let Some(error) = results.into_iter().find_map(Result::err) else {
                     wake.add_ranges(rest);
                     continue;
@@ -83,7 +83,7 @@ fn plan_round(
         }
     }
     let mut cache = CalendarCache::default();
-    let mut calendars = |task: &TaskStatus| cache.get_or_compile(view, zones, &task.namespace, &task.bounds.calendars);
+    let mut calendars = |task: &TaskStatus| cache.for_task(view, zones, task);
     let mut inputs = PairingInputs { zones, calendars: &mut calendars };
     let mut commands = Vec::new();
     for run in runs {

@@ -1,10 +1,9 @@
 //! Worker reports. The dispatcher proposes them, through the internal queue that clients cannot fill. They are answered after commit.
 
-use super::LeaderTerm;
 use super::link::Link;
 use super::sessions::restored_journal_refusal;
 use crate::shared::SharedNodeState;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::Rejection;
 use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
@@ -62,15 +61,11 @@ pub(super) fn new_queue() -> (Queue, mpsc::Receiver<Report>) {
 }
 
 impl Queue {
-    fn lock_unanswered_reports(&self) -> MutexGuard<'_, HashSet<ReportId>> {
-        self.open.lock()
-    }
-
     /// Queues a report without blocking, because a heartbeat may follow it.
     pub(super) fn push(&self, report: Report) {
         let id = (report.kind, report.session, report.run, report.token);
-        if self.lock_unanswered_reports().insert(id) && self.tx.try_send(report).is_err() {
-            self.lock_unanswered_reports().remove(&id);
+        if self.open.lock().insert(id) && self.tx.try_send(report).is_err() {
+            self.open.lock().remove(&id);
         }
     }
 }
@@ -78,18 +73,21 @@ impl Queue {
 /// Answers proposed reports, with one message to each worker. Returns those that must be proposed again.
 pub(super) fn answer_all(
     shared: &SharedNodeState,
-    term: &LeaderTerm,
+    queue: &Queue,
     reports: Vec<Report>,
     results: Vec<Result<Reply, ProposeError>>,
 ) -> Vec<Report> {
     let mut again = Vec::new();
     let mut answers: BTreeMap<SessionId, (Arc<Link>, ToWorker)> = BTreeMap::new();
     for (report, result) in reports.into_iter().zip(results) {
-        match result {
-            Err(e) if is_retryable(&e) => again.push(report),
-            // Another node leads. The worker finds it and reports there.
-            Err(ProposeError::NotLeader { .. } | ProposeError::Stopped) => mark_answered(term, &report),
-            result => answer_report(shared, term, &report, result, &mut answers),
+        if result.as_ref().is_err_and(is_retryable) {
+            again.push(report);
+            continue;
+        }
+        queue.open.lock().remove(&(report.kind, report.session, report.run, report.token));
+        // If another node leads, the worker finds that node and reports there.
+        if !matches!(result, Err(ProposeError::NotLeader { .. } | ProposeError::Stopped)) {
+            answer_report(shared, &report, result, &mut answers);
         }
     }
     for (link, message) in answers.into_values() {
@@ -108,18 +106,13 @@ fn is_retryable(e: &ProposeError) -> bool {
     )
 }
 
-fn mark_answered(term: &LeaderTerm, report: &Report) {
-    term.reports.lock_unanswered_reports().remove(&(report.kind, report.session, report.run, report.token));
-}
-
 fn answer_report(
     shared: &SharedNodeState,
-    term: &LeaderTerm,
+
     report: &Report,
     result: Result<Reply, ProposeError>,
     answers: &mut BTreeMap<SessionId, (Arc<Link>, ToWorker)>,
 ) {
-    mark_answered(term, report);
     let (run, token) = (report.run, report.token);
     let (_, message) = answers.entry(report.session).or_insert_with(|| (report.link.clone(), ToWorker::default()));
     match (report.kind, result) {

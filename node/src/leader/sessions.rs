@@ -5,11 +5,11 @@
 
 use super::effects::{assigned_runs_message, send_in_parts};
 use super::link::Link;
-use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message};
+use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message, refusal_message};
 use super::reports::{Report, ReportKind};
-use super::{LeaderTerm, Leadership, polls, propose_item};
+use super::{LeaderTerm, Leadership, propose_item};
 use crate::auth::{self, Caller};
-use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::{state, status};
 use sched_core::access::{Access, Principal};
 use sched_core::call::Call;
@@ -26,7 +26,6 @@ use sched_proto::convert::worker::{
     session_to_wire,
 };
 use sched_proto::v1::{Failure, FailureKind};
-use sched_proto::worker::worker_gateway_server::WorkerGateway;
 use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, Refused, ToWorker, Welcome};
 use sched_proto::{convert, v1, worker as pb};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
@@ -35,7 +34,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
-use tonic::{Request, Response, Status, Streaming};
+use tonic::{Status, Streaming};
 
 /// A connection that sends no Hello within this time is closed.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,34 +43,16 @@ const SILENCE_MAX: Duration = Duration::from_secs(12);
 /// Retry delay for workers refused for a temporary reason, in milliseconds.
 const RETRY_AFTER_MS: u32 = 500;
 
-/// The gRPC service for workers, on every node.
-pub(crate) struct WorkerGrpcService {
+/// Serves the stream of a worker in the background, and returns the messages for that worker.
+pub(crate) fn serve_stream(
     leadership: Arc<Leadership>,
-}
-
-impl WorkerGrpcService {
-    pub(crate) fn new(leadership: Arc<Leadership>) -> Self {
-        Self { leadership }
-    }
-}
-
-#[tonic::async_trait]
-impl WorkerGateway for WorkerGrpcService {
-    type ConnectStream = ReceiverStream<Result<ToWorker, Status>>;
-
-    async fn connect(&self, request: Request<Streaming<FromWorker>>) -> Result<Response<Self::ConnectStream>, Status> {
-        let (link, rx) = Link::new();
-        let (caller, inbound) = auth::split_request(request)?;
-        let leadership = self.leadership.clone();
-        // Ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with it.
-        tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
-        Ok(Response::new(ReceiverStream::new(rx)))
-    }
-
-    async fn poll(&self, request: Request<pb::PollRequest>) -> Result<Response<pb::PollReply>, Status> {
-        let (caller, request) = auth::split_request(request)?;
-        polls::answer(&self.leadership, caller, request).await.map(Response::new)
-    }
+    caller: Caller,
+    inbound: Streaming<FromWorker>,
+) -> ReceiverStream<Result<ToWorker, Status>> {
+    let (link, rx) = Link::new();
+    // The task ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with the task.
+    tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
+    ReceiverStream::new(rx)
 }
 
 async fn serve_worker_connection(
@@ -92,7 +73,7 @@ async fn serve_worker_connection(
     let Some(hello) = first.hello else {
         return link.send_and_close(refusal_message("the first message must be a Hello", 0));
     };
-    let connected = match open_session(shared, &term, &caller, hello, &link).await {
+    let connected = match open_session(&term, &caller, hello, &link).await {
         Ok(connected) => connected,
         Err(failure) => {
             if matches!(failure.kind(), FailureKind::Denied | FailureKind::Unauthenticated) {
@@ -114,7 +95,7 @@ async fn serve_worker_connection(
             message = timeout(SILENCE_MAX, inbound.message()) => message,
         };
         match message {
-            Ok(Ok(Some(message))) => connected.handle_message(shared, &term, message).await,
+            Ok(Ok(Some(message))) => connected.handle_message(&term, message).await,
             Ok(Ok(None)) => break,
             Ok(Err(e)) => {
                 tracing::debug!(worker = connected.worker, error = %e, "worker connection broken");
@@ -149,13 +130,6 @@ fn worker_proposal_item(caller: &Caller, command: Command) -> CommandWithOrigin 
     }
 }
 
-fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
-    ToWorker {
-        refused: Some(Refused { reason: reason.into(), retry_after_ms, new_journal: false }),
-        ..ToWorker::default()
-    }
-}
-
 /// Returns the last message of a stream whose session was not opened.
 fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
     match failure.kind() {
@@ -171,16 +145,13 @@ fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
 pub(super) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
     shared.counters.journals_refused.add(1);
     tracing::error!(error = %reason, "worker journal refused");
-    let mut message = refusal_message(reason, 1);
-    if let Some(refused) = &mut message.refused {
-        refused.new_journal = true;
-    }
-    message
+    let refused = Refused { reason: reason.to_owned(), retry_after_ms: 1, new_journal: true };
+    ToWorker { refused: Some(refused), ..ToWorker::default() }
 }
 
 /// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
 fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<Failure> {
-    let own = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
+    let own = shared.cluster_id();
     if hello.cluster.is_empty() || hello.cluster == own {
         return None;
     }
@@ -215,7 +186,6 @@ fn invalid_hello(problem: impl ToString) -> Failure {
 
 /// Opens the session and binds the connection to it.
 pub(super) async fn open_session(
-    shared: &SharedNodeState,
     term: &LeaderTerm,
     caller: &Caller,
     hello: pb::Hello,
@@ -224,11 +194,11 @@ pub(super) async fn open_session(
     if hello.node.is_some() && matches!(caller.principal, Principal::Token(_)) {
         return Err(invalid_hello("only a node's own worker is part of a node, and it has the cluster key"));
     }
-    if let Some(refusal) = refuse_other_cluster(shared, &hello) {
+    if let Some(refusal) = refuse_other_cluster(term, &hello) {
         return Err(refusal);
     }
     // The removed node stops as soon as it learns of its removal. Its worker may still finish and report what it runs.
-    let is_removed = hello.node.is_some_and(|node| shared.replica.is_removed(NodeId(node)));
+    let is_removed = hello.node.is_some_and(|node| term.replica.is_removed(NodeId(node)));
     if is_removed && hello.held.is_empty() {
         let reason = "its node was removed from the cluster";
         return Err(convert::failure(FailureKind::WrongState, reason));
@@ -250,17 +220,16 @@ pub(super) async fn open_session(
         validate::validate_name("queues", queue).map_err(invalid_hello)?;
     }
     let namesakes = term.registry.namesakes(worker, *journal, &caller.access.rights.namespaces);
-    let is_no_lesser = |holder| could_holder_open(&shared.replica.view(), holder, worker, labels, queues).or_stop();
+    let is_no_lesser = |holder| could_holder_open(&term.replica.view(), holder, worker, labels, queues).or_stop();
     if namesakes.into_iter().any(is_no_lesser) {
-        shared.counters.workers_refused.add(1);
+        term.counters.workers_refused.add(1);
         tracing::warn!(worker, "worker refused: its name is in use");
         let reason = format!("another worker named {worker:?} is connected; give this one a name of its own");
         return Err(convert::failure(FailureKind::NameTaken, reason));
     }
     let (journal, slots) = (*journal, *slots);
     let (labels, queues) = (labels.clone(), queues.clone());
-    let (id, opened_at_position, dispositions) = match propose_item(shared, worker_proposal_item(caller, command)).await
-    {
+    let (id, opened_at_position, dispositions) = match propose_item(term, worker_proposal_item(caller, command)).await {
         Ok(Reply::Session { id, opened_at_position, dispositions }) => (id, opened_at_position, dispositions),
         Ok(_) => {
             return Err(convert::failure(FailureKind::Internal, "unexpected reply to the opening of a session"));
@@ -268,12 +237,12 @@ pub(super) async fn open_session(
         Err(e) => return Err(status::to_failure(&e)),
     };
     // `apply` has decided its name and its namespaces.
-    let Some(Session { worker, namespaces, .. }) = state::session(&shared.replica.view(), id).or_stop() else {
+    let Some(Session { worker, namespaces, .. }) = state::session(&term.replica.view(), id).or_stop() else {
         return Err(convert::failure(FailureKind::OutcomeUnknown, "the session has ended; open it again"));
     };
     // Queue the welcome before registering the connection, so that no other message comes first.
-    let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
-    link.send(welcome_message(term, id, &dispositions, cluster));
+
+    link.send(welcome_message(term, id, &dispositions));
     let opened = SessionParams {
         worker: worker.clone(),
         journal,
@@ -286,13 +255,13 @@ pub(super) async fn open_session(
         opened_at_position,
         dedicated,
     };
-    if !term.registry.attach_link(id, opened, link, || shared.replica.view()).or_stop() {
-        return Err(convert::not_leader(shared.remote_leader_address().as_deref()));
+    if !term.registry.attach_link(id, opened, link, || term.replica.view()).or_stop() {
+        return Err(convert::not_leader(term.remote_leader_address().as_deref()));
     }
     // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
-    let view = shared.replica.view();
+    let view = term.replica.view();
     let known: HashSet<(RunId, AttemptToken)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
-    let held = assigned_runs_message(shared, term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
+    let held = assigned_runs_message(term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
     send_in_parts(link, held);
     tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
     Ok(WorkerConnection { caller: caller.clone(), session: id, opened_at_position, worker, link: link.clone() })
@@ -303,7 +272,6 @@ fn welcome_message(
     term: &LeaderTerm,
     id: SessionId,
     dispositions: &[(RunId, AttemptToken, HeldAttemptAction)],
-    cluster: String,
 ) -> ToWorker {
     let with = |kinds: &[HeldAttemptAction]| {
         let named = dispositions.iter().filter(|(_, _, disposition)| kinds.contains(disposition));
@@ -315,7 +283,7 @@ fn welcome_message(
             term: term.number,
             lease_ms: u32::try_from(LEASE_DURATION.as_millis()).unwrap_or(u32::MAX),
             heartbeat_ms: u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(u32::MAX),
-            cluster,
+            cluster: term.cluster_id(),
         }),
         recorded: with(&[HeldAttemptAction::Recorded]),
         kills: with(&[HeldAttemptAction::Kill, HeldAttemptAction::Stale]),
@@ -325,7 +293,7 @@ fn welcome_message(
 
 impl WorkerConnection {
     /// Handles one batch, in the order that the protocol defines.
-    pub(super) async fn handle_message(&self, shared: &SharedNodeState, term: &LeaderTerm, message: FromWorker) {
+    pub(super) async fn handle_message(&self, term: &LeaderTerm, message: FromWorker) {
         let position = match journal_position_from_wire(message.journal_position.as_ref()) {
             Ok(position) => position,
             Err(e) => return tracing::warn!(worker = self.worker, error = %e, "invalid message from worker"),
@@ -343,7 +311,7 @@ impl WorkerConnection {
             self.handle_nack(term, nack, position);
         }
         for progress in message.progress {
-            self.handle_progress(shared, term, progress);
+            self.handle_progress(term, progress);
         }
         for chunk in message.output {
             self.link.deliver_output(chunk);
@@ -352,7 +320,7 @@ impl WorkerConnection {
             term.registry.drain(self.session, &self.link);
             tracing::info!(worker = self.worker, empty = goodbye.empty, "worker leaving");
             if goodbye.empty {
-                self.close(shared, &goodbye.kept).await;
+                self.close(term, &goodbye.kept).await;
             }
         }
         if let Some(heartbeat) = message.heartbeat {
@@ -407,14 +375,14 @@ impl WorkerConnection {
         self.queue_report(term, ReportKind::Refused, run, token, command);
     }
 
-    fn handle_progress(&self, shared: &SharedNodeState, term: &LeaderTerm, progress: Progress) {
+    fn handle_progress(&self, term: &LeaderTerm, progress: Progress) {
         let Some((run, token)) = self.parse_attempt(progress.attempt.as_ref()) else {
             return;
         };
         let progress = v1::Progress {
             percent: progress.percent.map(|percent| percent.min(100)),
             message: truncate_reason(&progress.message).to_owned(),
-            reported_at_unix_ms: shared.clock.now().as_millis(),
+            reported_at_unix_ms: term.clock.now().as_millis(),
         };
         term.registry.record_progress(self.session, run, token, progress);
     }

@@ -3,7 +3,7 @@
 use super::ticker::retry_search_later;
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
 use crate::calendars::CalendarCache;
-use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;
 use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
@@ -19,13 +19,13 @@ use std::sync::Arc;
 const OPERATIONS_PER_STEP: u64 = 128;
 
 /// Releases the spool whenever it is not empty, until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
-    let mut confirmed = shared.clock.watch_confirmed();
+pub(super) async fn run(term: Arc<LeaderTerm>) {
+    let mut confirmed = term.clock.watch_confirmed();
     loop {
         // Wait for a confirmed clock: a run time computed from a wrong clock would stay wrong under the next leader. The clock outlives
         // this duty, so the wait cannot fail.
         let _ = confirmed.wait_for(|yes| *yes).await;
-        let (view, zones, now) = (shared.replica.view(), shared.zones.clone(), shared.clock.now());
+        let (view, zones, now) = (term.replica.view(), term.zones.clone(), term.clock.now());
         let items =
             offload(move || plan_spool_release(&view, &zones, now)).await.map(StopOnFault::or_stop).unwrap_or_default();
         if items.is_empty() {
@@ -33,7 +33,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
             continue;
         }
         let count = items.len();
-        match propose_one(&shared, Command::Drain { items }).await {
+        match propose_one(&term, Command::Drain { items }).await {
             Ok(_) => tracing::debug!(count, term = term.number, "spool released"),
             Err(e) => {
                 tracing::info!(error = %e, term = term.number, "spool not released, retrying");
@@ -80,7 +80,7 @@ fn compute_run_time(
     if let Err(e) = &compiled {
         tracing::error!(task = %id, error = %e, "schedule does not compile, will retry later");
     }
-    let calendars = calendars.get_or_compile(view, zones, &status.namespace, &status.bounds.calendars)?;
+    let calendars = calendars.for_task(view, zones, &status)?;
     let next = compiled
         .ok()
         .and_then(|compiled| catch_panic(|| run_time_on_resume(&Occurrences::new(&compiled, &calendars), now)));

@@ -36,12 +36,7 @@ pub(super) struct AssignedAttempt {
 impl AssignedAttempt {
     /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer current, or must not start. Then its end is
     /// reported.
-    pub(super) fn build_start_message(
-        self,
-        shared: &SharedNodeState,
-        term: &LeaderTerm,
-        view: &impl View,
-    ) -> Result<Option<Run>, StorageFault> {
+    pub(super) fn build_start_message(self, term: &LeaderTerm, view: &impl View) -> Result<Option<Run>, StorageFault> {
         let Self { run: id, token, session } = self;
         let run =
             state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
@@ -63,18 +58,17 @@ impl AssignedAttempt {
                 None => Verdict::Snooze { delay_ms: 1, reason },
                 Some(_) => Verdict::Failure { reason },
             };
-            self.end_without_start(shared, term, verdict);
+            self.end_without_start(term, verdict);
             return Ok(None);
         }
         let rules = NamespaceRules::read(view, &run.namespace)?;
-        let secrets =
-            match check_rules_and_load_secrets(shared, view, (&run.namespace, &rules), &task.spec.action.bytes)? {
-                Ok(secrets) => secrets,
-                Err(reason) => {
-                    self.end_without_start(shared, term, Verdict::Failure { reason });
-                    return Ok(None);
-                }
-            };
+        let secrets = match check_rules_and_load_secrets(term, view, &run.namespace, &rules, &task.spec.action.bytes)? {
+            Ok(secrets) => secrets,
+            Err(reason) => {
+                self.end_without_start(term, Verdict::Failure { reason });
+                return Ok(None);
+            }
+        };
         let delivery =
             if attempt.at_most_once { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce };
         let parent = run.parent().map(|parent| state::read_run(view, parent)).transpose()?.flatten();
@@ -85,11 +79,11 @@ impl AssignedAttempt {
             Ok(filled) => filled,
             Err(refusal) => {
                 let reason = refusal.to_string();
-                self.end_without_start(shared, term, Verdict::Failure { reason });
+                self.end_without_start(term, Verdict::Failure { reason });
                 return Ok(None);
             }
         };
-        let trace = traces::attempt_trace_context(shared, &run, &task);
+        let trace = traces::attempt_trace_context(term, &run, &task);
         Ok(Some(Run {
             attempt: Some(attempt_to_wire(id, token)),
             namespace: task.spec.namespace,
@@ -117,13 +111,13 @@ impl AssignedAttempt {
     }
 
     /// Reports the end of an attempt that must not start. If its worker is not connected, this is repeated when it is back.
-    fn end_without_start(self, shared: &SharedNodeState, term: &LeaderTerm, verdict: Verdict) {
+    fn end_without_start(self, term: &LeaderTerm, verdict: Verdict) {
         let Self { run, token, session } = self;
         let Some(link) = term.registry.session_link(session) else {
             return;
         };
         tracing::warn!(%run, attempt = %token, ?verdict, "attempt not started");
-        let now = shared.clock.now();
+        let now = term.clock.now();
         let command = Command::Complete {
             run,
             token,
@@ -166,7 +160,8 @@ type SecretValues = HashMap<String, Bytes>;
 fn check_rules_and_load_secrets(
     shared: &SharedNodeState,
     view: &impl View,
-    (namespace, rules): (&str, &NamespaceRules),
+    namespace: &str,
+    rules: &NamespaceRules,
     action: &[u8],
 ) -> Result<Result<SecretValues, String>, StorageFault> {
     let Ok(action) = Action::decode(action) else {
@@ -178,7 +173,7 @@ fn check_rules_and_load_secrets(
     }
     let mut values = SecretValues::new();
     for name in secret_names(&action) {
-        match decrypt_secret(shared, view, (namespace, name), |secret| may_use_secret(secret, &action))? {
+        match decrypt_secret(shared, view, namespace, name, |secret| may_use_secret(secret, &action))? {
             Ok(value) => drop(values.insert(name.to_owned(), value)),
             Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
         }
@@ -190,10 +185,11 @@ fn check_rules_and_load_secrets(
 pub(super) fn decrypt_secret(
     shared: &SharedNodeState,
     view: &impl View,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     may_get: impl Fn(&Secret) -> bool,
 ) -> Result<Result<Bytes, String>, StorageFault> {
-    let secret = match find_secret(view, (namespace, name), may_get)? {
+    let secret = match find_secret(view, namespace, name, may_get)? {
         Ok(secret) => secret,
         Err(problem) => return Ok(Err(problem)),
     };
@@ -210,7 +206,8 @@ pub(super) fn decrypt_secret(
 /// Reads a secret. The inner error says why it cannot be used.
 pub(crate) fn find_secret(
     view: &impl View,
-    (namespace, name): (&str, &str),
+    namespace: &str,
+    name: &str,
     may_get: impl Fn(&Secret) -> bool,
 ) -> Result<Result<Secret, String>, StorageFault> {
     let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name))?;

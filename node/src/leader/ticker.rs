@@ -15,7 +15,7 @@ use crate::recurrences::{RecurrenceCache, SEARCH_RETRY_DELAY_MS};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use sched_core::command::{AssignItem, Command, CommandWithOrigin, FireItem, Reply};
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::ledger::MissedRange;
@@ -24,7 +24,7 @@ use sched_core::plan::{
     WorkerRequirements, decision_time, decision_time_without_grace, missed_during_pause, next_run, plan_fire,
     plan_single_occurrence, run_time_on_resume,
 };
-use sched_core::schedule::{Calendars, DECISION_STEPS_MAX, Occurrences, Recurrence};
+use sched_core::schedule::{DECISION_STEPS_MAX, Occurrences, Recurrence};
 use sched_core::tables::{Table, View, WaitingEntry, decode_waiting_queue_key, keys};
 use sched_core::task::{NextRun, OverlapPolicy, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
 use sched_core::{Rejection, StorageFault, Timestamp};
@@ -65,13 +65,9 @@ pub(super) struct TickerWaker {
 }
 
 impl TickerWaker {
-    fn lock_earliest_due_times(&self) -> MutexGuard<'_, EarliestDueByPriority> {
-        self.heads.lock()
-    }
-
     /// Notes an entry that is due at `at`. Wakes the ticker if it is the first of its part.
     pub(super) fn notify_due(&self, priority: i8, at: Timestamp) {
-        let mut heads = self.lock_earliest_due_times();
+        let mut heads = self.heads.lock();
         if heads.get(&priority).is_none_or(|head| at < *head) {
             heads.insert(priority, at);
             self.notify.notify_one();
@@ -86,7 +82,7 @@ impl TickerWaker {
 
     /// Notes heads without waking the ticker.
     fn merge_earliest_due_times(&self, noted: EarliestDueByPriority) {
-        let mut heads = self.lock_earliest_due_times();
+        let mut heads = self.heads.lock();
         for (priority, at) in noted {
             heads.entry(priority).and_modify(|head| *head = at.min(*head)).or_insert(at);
         }
@@ -94,7 +90,7 @@ impl TickerWaker {
 
     /// Removes the heads that are due. The ticker puts them back after its round.
     fn take_due_priorities(&self, now: Timestamp) -> EarliestDueByPriority {
-        self.lock_earliest_due_times().extract_if(.., |_, head| *head <= now).collect()
+        self.heads.lock().extract_if(.., |_, head| *head <= now).collect()
     }
 }
 
@@ -154,32 +150,32 @@ impl DueBatch {
 }
 
 /// Runs the ticker until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
-    let mut planner = Planner::new(shared.zones.clone());
+pub(super) async fn run(term: Arc<LeaderTerm>) {
+    let mut planner = Planner::new(term.zones.clone());
     let wake = &term.ticker;
     wake.request_full_scan();
     let mut ready_before_burst = u64::MAX;
     let mut next_turn: Option<Instant> = None;
     loop {
-        sleep_until_due(&shared.clock, wake).await;
-        let (began, now) = (Instant::now(), shared.clock.now());
+        sleep_until_due(&term.clock, wake).await;
+        let (began, now) = (Instant::now(), term.clock.now());
         // Take these before the view: a later wake-up is handled in the next round.
         let heads = wake.take_due_priorities(now);
-        let view = shared.replica.view();
+        let view = term.replica.view();
         let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
         let turn_at = next_turn.take().unwrap_or(began + TURN_INTERVAL);
         let selection = if began < turn_at { Selection::Front } else { Selection::OtherNamespaces };
         let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
         let Ok((round, kept)) = planned else {
             // The panic is logged. Only the cache is lost.
-            planner = Planner::new(shared.zones.clone());
+            planner = Planner::new(term.zones.clone());
             wake.merge_earliest_due_times(heads);
             tokio::time::sleep(RETRY_DELAY).await;
             continue;
         };
         planner = kept;
         let round = round.or_stop();
-        shared.counters.gave_up.add(round.gave_up);
+        term.counters.gave_up.add(round.gave_up);
         if round.shut_down {
             wake.merge_earliest_due_times(heads);
             wake.notify.notified().await;
@@ -191,7 +187,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         }
         ready_before_burst = if round.in_burst { ready_before_burst.min(round.ready) } else { round.ready };
         let burst = highest_due_priority(&round.heads, now);
-        let settled = propose_due_batch(&shared, &term, &round).await;
+        let settled = propose_due_batch(&term, &round).await;
         if selection == Selection::Front && (round.full || settled == DueBatchOutcome::Some) {
             next_turn = Some(turn_at);
         }
@@ -199,7 +195,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
         match settled {
             DueBatchOutcome::Nothing => tokio::time::sleep(RETRY_DELAY).await,
             DueBatchOutcome::All if !round.full && !round.behind => sleep_until(began + BATCH_INTERVAL).await,
-            DueBatchOutcome::All => wait_for_workers_to_catch_up(&shared, wake, burst, ready_before_burst).await,
+            DueBatchOutcome::All => wait_for_workers_to_catch_up(&term, wake, burst, ready_before_burst).await,
             DueBatchOutcome::Some => {}
         }
     }
@@ -216,9 +212,7 @@ async fn wait_for_workers_to_catch_up(
 ) {
     const ITEMS_PER_BATCH: u64 = ITEMS_PER_COMMAND_MAX as u64;
     let until = Instant::now() + WORKER_CATCH_UP_WAIT_MAX;
-    while Instant::now() < until
-        && highest_due_priority(&wake.lock_earliest_due_times(), shared.clock.now()) <= priority
-    {
+    while Instant::now() < until && highest_due_priority(&wake.heads.lock(), shared.clock.now()) <= priority {
         let ready = state::read_counters_and_flags(&shared.replica.shared_view()).or_stop().ready;
         if !(ITEMS_PER_BATCH + 1..8 * ITEMS_PER_BATCH).contains(&ready.saturating_sub(ready_before)) {
             return;
@@ -230,7 +224,7 @@ async fn wait_for_workers_to_catch_up(
 /// Sleeps until a head is due.
 async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
     loop {
-        let first = wake.lock_earliest_due_times().values().min().copied();
+        let first = wake.heads.lock().values().min().copied();
         let wait = first.unwrap_or(Timestamp::MAX).millis_since(clock.now());
         if wait <= 0 {
             return;
@@ -252,32 +246,33 @@ enum DueBatchOutcome {
 }
 
 /// Proposes a round. Runs that fit into free slots are assigned in the same log entry.
-async fn propose_due_batch(shared: &SharedNodeState, term: &LeaderTerm, round: &DueBatch) -> DueBatchOutcome {
+async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutcome {
     let mut items = Vec::with_capacity(4 + round.others.len());
     let mut placed = Vec::new();
     if !round.fires.is_empty() {
         let fire = Command::Fire { leader_since: term.since, items: round.fires.clone() };
-        items.push(CommandWithOrigin::from_leader(fire));
+        items.push(fire);
         placed = reserve_slots(term, &round.first_runs);
         if !placed.is_empty() {
-            items.push(CommandWithOrigin::from_leader(Command::Assign { items: placed.clone() }));
+            items.push(Command::Assign { items: placed.clone() });
         }
     }
     if !round.dues.is_empty() {
-        items.push(CommandWithOrigin::from_leader(Command::Due { runs: round.dues.clone() }));
+        items.push(Command::Due { runs: round.dues.clone() });
     }
-    items.extend(round.others.iter().cloned().map(CommandWithOrigin::from_leader));
+    items.extend(round.others.iter().cloned());
     let commands = items.len();
-    items.extend(round.backlog_status_command().map(CommandWithOrigin::from_leader));
+    items.extend(round.backlog_status_command());
+    let items = items.into_iter().map(CommandWithOrigin::from_leader).collect();
     let (mut done, mut not_done) = (0, 0);
-    let mut results = shared.replica.propose_internal(items).await.into_iter().take(commands);
+    let mut results = term.replica.propose_internal(items).await.into_iter().take(commands);
     if !round.fires.is_empty() {
-        let refused = record_fire_result(&shared.counters, term.number, round.fires.len(), results.next());
+        let refused = record_fire_result(&term.counters, term.number, round.fires.len(), results.next());
         done += round.fires.len() - refused;
         not_done += refused;
     }
     if !placed.is_empty() {
-        for item in super::dispatcher::unassigned_items(shared, term, placed, results.next()).await {
+        for item in super::dispatcher::unassigned_items(term, placed, results.next()).await {
             term.registry.slots().release(item.session, item.run, None);
             term.registry.slots_changed.notify_one();
         }
@@ -371,7 +366,8 @@ impl Planner {
     ) -> Result<DueBatch, StorageFault> {
         let meta = state::read_counters_and_flags(view)?;
         if meta.zone_data != self.zone_data {
-            (self.recurrences, self.calendars) = (RecurrenceCache::default(), CalendarCache::default());
+            self.recurrences = RecurrenceCache::default();
+            self.calendars = CalendarCache::default();
             self.zone_data.clone_from(&meta.zone_data);
         }
         let shut_down = held || meta.shutdown.is_some();
@@ -394,7 +390,8 @@ impl Planner {
             let head = self.add_due_entries_in_range(
                 view,
                 keys::Waiting::with(priority).starting_at(head),
-                (firing_since, now),
+                firing_since,
+                now,
                 &mut round,
             )?;
             round.heads.extend(head.map(|head| (priority, head)));
@@ -407,7 +404,8 @@ impl Planner {
         &mut self,
         view: &impl View,
         (mut low, high): (Vec<u8>, Vec<u8>),
-        (firing_since, now): (Timestamp, Timestamp),
+        firing_since: Timestamp,
+        now: Timestamp,
         round: &mut DueBatch,
     ) -> Result<Option<Timestamp>, StorageFault> {
         let mut limit = FIRST_PAGE_ENTRIES;
@@ -459,7 +457,7 @@ impl Planner {
         }
         let as_of = decision_time(&status, firing_since, now);
         round.behind |= as_of < now;
-        let calendars = self.calendars_of(view, &status)?;
+        let calendars = self.calendars.for_task(view, &*self.zones, &status)?;
         let alone = |why: &dyn std::fmt::Display| {
             tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
             // Later occurrences are found once the search works again.
@@ -496,32 +494,17 @@ impl Planner {
         Ok(())
     }
 
-    fn calendars_of(&mut self, view: &impl View, status: &TaskStatus) -> Result<Calendars, StorageFault> {
-        self.calendars.get_or_compile(view, &*self.zones, &status.namespace, &status.bounds.calendars)
-    }
-
     fn recurrence(
         &mut self,
         view: &impl View,
         id: TaskId,
         status: &TaskStatus,
     ) -> Result<Result<Recurrence, Rejection>, StorageFault> {
-        let mut fault = None;
-        let zones = self.zones.clone();
-        let found = self.recurrences.get_or_compile((id, status.generation), || match read_waiting_task(view, id) {
-            Ok(task) => compile_schedule(&task.spec, &*zones).map_err(Some),
-            Err(e) => {
-                fault = Some(e);
-                Err(None)
-            }
-        });
-        match (found, fault) {
-            (_, Some(fault)) => Err(fault),
-            (Ok(recurrence), None) => Ok(Ok(recurrence)),
-            (Err(reject), None) => {
-                let missing = || Rejection::not_found(format!("schedule of task {id}"));
-                Ok(Err(reject.unwrap_or_else(missing)))
-            }
+        // The error is what this function returns instead of a schedule: a fault, or a rejection.
+        let compile = || compile_schedule(&read_waiting_task(view, id).map_err(Err)?.spec, &*self.zones).map_err(Ok);
+        match self.recurrences.get_or_compile((id, status.generation), compile) {
+            Ok(recurrence) => Ok(Ok(recurrence)),
+            Err(rejection) => Ok(Err(rejection?)),
         }
     }
 
@@ -534,7 +517,7 @@ impl Planner {
         now: Timestamp,
     ) -> Result<(NextRun, Option<MissedRange>), StorageFault> {
         let compiled = self.recurrence(view, id, status)?.ok();
-        let calendars = self.calendars_of(view, status)?;
+        let calendars = self.calendars.for_task(view, &*self.zones, status)?;
         let anew = |compiled: Recurrence| {
             let mut due = Occurrences::new(&compiled, &calendars);
             let next = run_time_on_resume(&due, now);
@@ -556,7 +539,7 @@ impl Planner {
         round: &mut DueBatch,
     ) -> Result<(), StorageFault> {
         let compiled = self.recurrence(view, id, status)?.ok();
-        let (calendars, from) = (self.calendars_of(view, status)?, searched_until.plus_millis(1));
+        let (calendars, from) = (self.calendars.for_task(view, &*self.zones, status)?, searched_until.plus_millis(1));
         let search = |compiled: Recurrence| next_run(Occurrences::new(&compiled, &calendars).first_from(from), now);
         let next = compiled.and_then(|compiled| catch_panic(|| search(compiled)));
         let next = next.unwrap_or_else(|| retry_search_later(searched_until, now));

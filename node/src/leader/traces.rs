@@ -4,7 +4,7 @@
 //! of runs that end while no leader watches are missing.
 
 use super::LeaderTerm;
-use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use sched_core::ids::RunId;
 use sched_core::run::{Run, RunState};
@@ -44,21 +44,21 @@ fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
 /// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
 pub(super) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &Task) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
-        Some(span_contexts(&cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()), run, task).own)
+        Some(span_contexts(&shared.cluster_id(), run, task).own)
     } else {
         caller_trace(run, task)
     }
 }
 
 /// Records the spans of runs that end, until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
-    if !shared.tracer.is_enabled() {
+pub(super) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
+    if !term.tracer.is_enabled() {
         drop(effects);
         return std::future::pending().await;
     }
     loop {
         match effects.recv().await {
-            Ok(batch) => record_spans(&shared, &batch).or_stop(),
+            Ok(batch) => record_spans(&term, &batch).or_stop(),
             Err(RecvError::Lagged(lost)) => {
                 tracing::debug!(lost, term = term.number, "effects missed, some runs have no span");
             }
@@ -75,7 +75,7 @@ fn record_spans(shared: &SharedNodeState, batch: &[LeaderHint]) -> Result<(), St
     });
     let Some(first) = ended.next() else { return Ok(()) };
     let view = shared.replica.view();
-    let cluster = cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow());
+    let cluster = shared.cluster_id();
     for id in std::iter::once(first).chain(ended) {
         // It can be deleted or retried meanwhile.
         let (Some(run), Some(task)) = (state::read_run(&view, id)?, state::task(&view, id.task)?) else {

@@ -2,8 +2,6 @@
 //! member can go back to the release before.
 
 use super::{LeaderTerm, propose_one};
-use crate::shared::{SharedNodeState, StopOnFault};
-use crate::state;
 use sched_core::Timestamp;
 use sched_core::command::Command;
 use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
@@ -17,18 +15,18 @@ use tokio::time::sleep;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Raises the level until the term ends.
-pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
+pub(super) async fn run(term: Arc<LeaderTerm>) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let Ok(supported) = highest_common_feature_level(&shared, &term) else {
+        let Ok(supported) = highest_common_feature_level(&term) else {
             continue;
         };
-        let meta = state::read_counters_and_flags(&shared.replica.view()).or_stop();
-        let Some(command) = plan_feature_level_upgrade(&meta, supported, shared.clock.now()) else {
+        let meta = term.metadata();
+        let Some(command) = plan_feature_level_upgrade(&meta, supported, term.clock.now()) else {
             continue;
         };
         tracing::info!(level = meta.level, supported, term = term.number, "changing the feature level");
-        if let Err(e) = propose_one(&shared, command).await {
+        if let Err(e) = propose_one(&term, command).await {
             tracing::info!(error = %e, term = term.number, "feature level not changed, retrying");
         }
     }
@@ -38,10 +36,10 @@ pub(super) async fn run(shared: Arc<SharedNodeState>, term: Arc<LeaderTerm>) {
 ///
 /// # Errors
 /// The members that have not said which one they support.
-pub(crate) fn highest_common_feature_level(shared: &SharedNodeState, term: &LeaderTerm) -> Result<u32, Vec<String>> {
-    let (replicas, this) = (term.replicas(), shared.replica.node());
+pub(crate) fn highest_common_feature_level(term: &LeaderTerm) -> Result<u32, Vec<String>> {
+    let (replicas, this) = (term.replicas.lock(), term.replica.node());
     let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
-    for member in shared.replica.members().into_iter().filter(|member| member.node != this) {
+    for member in term.replica.members().into_iter().filter(|member| member.node != this) {
         match replicas.get(&member.node.0) {
             Some(replica) if member.reachable == Some(true) => lowest = lowest.min(replica.supported_level),
             _ => silent.push(format!("{} ({})", member.name, member.node)),

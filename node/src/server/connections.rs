@@ -10,7 +10,6 @@ use parking_lot::Mutex;
 use sched_trust::{Listener, Peer};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
-use std::future::Future;
 use std::io;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};

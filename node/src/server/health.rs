@@ -41,11 +41,8 @@ async fn handle_livez() -> &'static str {
     "alive\n"
 }
 
-async fn handle_readyz(State(api): State<Arc<ApiContext>>) -> Response {
-    match readiness(&api) {
-        Ok(text) => text.into_response(),
-        Err(text) => (StatusCode::SERVICE_UNAVAILABLE, text).into_response(),
-    }
+async fn handle_readyz(State(api): State<Arc<ApiContext>>) -> impl IntoResponse {
+    readiness(&api).map_err(|text| (StatusCode::SERVICE_UNAVAILABLE, text))
 }
 
 async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
@@ -65,7 +62,7 @@ fn readiness(shared: &SharedNodeState) -> Result<String, String> {
         return Err(format!("the cluster is forming\n{}\n", waiting.join("\n")));
     }
     // A restarted node remembers its last leader, which may refuse it by now.
-    let leader = shared.replica.watch_role().borrow().leader.clone();
+    let leader = shared.role().leader;
     match leader.filter(|leader| !shared.is_refused_by(leader.node)) {
         Some(_) if !shared.replica.is_own_address_published() => {
             Err("the other members have an old name or address of this node; it is telling the leader\n".to_owned())

@@ -21,7 +21,6 @@ use http_body_util::BodyExt;
 use sched_trust::Listener;
 use sched_web::Backend;
 use std::convert::Infallible;
-use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

@@ -1,9 +1,7 @@
 //! Reads the audit log.
 
-use crate::api::ApiContext;
+use crate::api::CallerApi;
 use crate::api::lists::page_size;
-use crate::api::reads::read_barrier;
-use crate::auth::Caller;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
@@ -35,18 +33,18 @@ struct Query {
     limit: usize,
 }
 
-pub(super) async fn read(api: &ApiContext, caller: &Caller, call: AuditRequest) -> Result<AuditReply, ApiError> {
+pub(super) async fn read(api: &CallerApi, call: AuditRequest) -> Result<AuditReply, ApiError> {
     if call.wait_ms > WAIT_MS_MAX {
         let problem = format!("{}; expected at most {WAIT_MS_MAX}", call.wait_ms);
         return Err(Rejection::invalid("wait_ms", problem).into());
     }
     let until = Instant::now() + Duration::from_millis(call.wait_ms.into());
     let query = parse_query(&call)?;
-    read_barrier(api).await?;
+    api.read_barrier().await?;
     loop {
         let (lines, next) = {
             let view = api.replica.view();
-            caller.authorize(&view, Call::Audit)?;
+            api.caller.authorize(&view, Call::Audit)?;
             query.read_lines(&view).or_stop()
         };
         if !lines.is_empty() || Instant::now() >= until {

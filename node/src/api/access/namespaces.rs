@@ -1,10 +1,6 @@
 //! Rules of namespaces.
 
-use crate::api::ApiContext;
-use crate::api::changes::propose;
-use crate::api::idempotency::RequestContext;
-use crate::api::reads::read_barrier;
-use crate::auth::Caller;
+use crate::api::CallerApi;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use sched_core::access::Namespace;
@@ -17,19 +13,15 @@ use sched_proto::v1::{
     self, DeleteNamespaceReply, DeleteNamespaceRequest, ListNamespacesReply, ListNamespacesRequest, SetNamespaceRequest,
 };
 
-pub(super) async fn set(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: SetNamespaceRequest,
-) -> Result<v1::Namespace, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn set(api: &CallerApi, mut call: SetNamespaceRequest) -> Result<v1::Namespace, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let rules = rules_from_wire(call.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
         namespace: call.name.clone(),
         rules: Box::new(rules.clone()),
         generation: call.generation,
     };
-    propose(api, &asked, Command::Access(Box::new(set))).await?;
+    asked.propose(api, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
     // It may have been deleted meanwhile.
@@ -41,24 +33,17 @@ pub(super) async fn set(
 }
 
 pub(super) async fn delete(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     mut call: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     let delete = AccessChange::DeleteNamespace { namespace: call.name };
-    propose(api, &asked, Command::Access(Box::new(delete))).await?;
+    asked.propose(api, Command::Access(Box::new(delete))).await?;
     Ok(DeleteNamespaceReply {})
 }
 
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    _: ListNamespacesRequest,
-) -> Result<ListNamespacesReply, ApiError> {
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    caller.authorize(&view, Call::ListNamespaces)?;
+pub(super) async fn list(api: &CallerApi, _: ListNamespacesRequest) -> Result<ListNamespacesReply, ApiError> {
+    let (view, _) = api.read(Call::ListNamespaces).await?;
     let (from, to) = keys::Namespace::all();
     let most = usize::try_from(NAMESPACES_MAX).unwrap_or(usize::MAX);
     let mut namespaces = Vec::new();

@@ -1,17 +1,15 @@
 //! Identity providers for sign-on. A client secret is encrypted before it is proposed, and no call returns it.
 
+use super::secrets::seal;
 use super::tokens::propose_new_token;
-use crate::api::ApiContext;
-use crate::api::changes::{propose, reply_for_repeated_request};
-use crate::api::idempotency::RequestContext;
-use crate::api::reads::read_barrier;
-use crate::auth::{Caller, oidc};
-use crate::secrets::{SecretId, encrypt, newest_key};
+use crate::api::{ApiContext, CallerApi};
+use crate::auth::oidc;
+use crate::secrets::SecretId;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
 use prost::Message;
-use sched_core::access::{EncryptedValue, Person};
+use sched_core::access::Person;
 use sched_core::call::Call;
 use sched_core::command::{AccessChange, Command};
 use sched_core::{Rejection, hash, validate};
@@ -22,22 +20,18 @@ use sched_proto::v1;
 /// Size of a provider with its rules. Tokens contain the grants of rules, and each call reads its token.
 const PROVIDER_BYTES_MAX: usize = 64 * 1024;
 
-pub(super) async fn set(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: v1::SetProviderRequest,
-) -> Result<v1::Provider, ApiError> {
+pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Result<v1::Provider, ApiError> {
     // The hash of a request is stored. Without the cluster key, it must not help to guess the secret.
     let secret = std::mem::take(&mut call.client_secret);
-    let mut asked = RequestContext::from_request(caller, &mut call)?;
+    let mut asked = api.take_request_key(&mut call)?;
     let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(secret.as_bytes(), "", "", asked.content);
     asked.content = hash::stable_hash(&mixed[..]);
     check_size(&call)?;
     validate::validate_text("client_secret", &secret)?;
     let (name, mut provider) = provider_from_wire(call.provider.unwrap_or_default())?;
     provider.check(&name)?;
-    read_barrier(api).await?;
-    if reply_for_repeated_request(&api.replica.view(), &asked, Call::SetProvider)?.is_none() {
+    api.read_barrier().await?;
+    if asked.reply_for_repeated_request(&api.replica.view(), Call::SetProvider)?.is_none() {
         let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
         // Rules can change while the provider is down.
         if old.issuer != provider.issuer {
@@ -45,9 +39,10 @@ pub(super) async fn set(
         }
         provider.generation = call.generation.unwrap_or(old.generation).saturating_add(1);
         let place = SecretId::of_provider(&name, provider.generation);
-        let secret = (!secret.is_empty()).then(|| seal(api, place, &secret)).transpose()?;
+        let secret =
+            (!secret.is_empty()).then(|| seal(api, &api.replica.view(), place, secret.as_bytes())).transpose()?;
         let change = AccessChange::SetProvider { name: name.clone(), provider, secret };
-        propose(api, &asked, Command::Access(Box::new(change))).await?;
+        asked.propose(api, Command::Access(Box::new(change))).await?;
     }
     let stored = read_all(api).into_iter().find(|provider| provider.name == name);
     Ok(stored.ok_or_else(|| status::not_found(format!("provider {name:?}")))?)
@@ -60,31 +55,19 @@ fn check_size(call: &impl Message) -> Result<(), Rejection> {
     }
 }
 
-fn seal(api: &ApiContext, place: SecretId<'_>, secret: &str) -> Result<EncryptedValue, ApiError> {
-    let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(&api.replica.view()).or_stop())?;
-    Ok(encrypt((epoch, &key), place, secret.as_bytes())
-        .ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
-}
-
 pub(super) async fn delete(
-    api: &ApiContext,
-    caller: &Caller,
+    api: &CallerApi,
     mut call: v1::DeleteProviderRequest,
 ) -> Result<v1::DeleteProviderReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     validate::validate_name("name", &call.name)?;
     let change = AccessChange::DeleteProvider { name: call.name };
-    propose(api, &asked, Command::Access(Box::new(change))).await?;
+    asked.propose(api, Command::Access(Box::new(change))).await?;
     Ok(v1::DeleteProviderReply {})
 }
 
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    _: v1::ListProvidersRequest,
-) -> Result<v1::ListProvidersReply, ApiError> {
-    read_barrier(api).await?;
-    caller.authorize(&api.replica.view(), Call::ListProviders)?;
+pub(super) async fn list(api: &CallerApi, _: v1::ListProvidersRequest) -> Result<v1::ListProvidersReply, ApiError> {
+    api.read(Call::ListProviders).await?;
     Ok(v1::ListProvidersReply { providers: read_all(api) })
 }
 
@@ -98,12 +81,8 @@ fn read_all(api: &ApiContext) -> Vec<v1::Provider> {
     shown.collect()
 }
 
-pub(super) async fn sign_on(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: v1::SignOnRequest,
-) -> Result<v1::CreateTokenReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn sign_on(api: &CallerApi, mut call: v1::SignOnRequest) -> Result<v1::CreateTokenReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     check_size(&call)?;
     let change = AccessChange::SignOn {
         person: Person {

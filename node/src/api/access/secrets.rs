@@ -1,10 +1,7 @@
 //! Secrets. Their values are encrypted before they are proposed, and no call returns them.
 
-use crate::api::ApiContext;
-use crate::api::changes::{propose, reply_for_repeated_request};
 use crate::api::idempotency::RequestContext;
-use crate::api::reads::read_barrier;
-use crate::auth::Caller;
+use crate::api::{ApiContext, CallerApi};
 use crate::secrets::{SecretId, encrypt, key_for_epoch, newest_key};
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
@@ -34,20 +31,16 @@ pub(in crate::api) fn namespace_or_default(name: String) -> String {
     if name.is_empty() { DEFAULT_NAMESPACE.to_owned() } else { name }
 }
 
-pub(super) async fn set(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: SetSecretRequest,
-) -> Result<SetSecretReply, ApiError> {
+pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<SetSecretReply, ApiError> {
     // The hash of a request is stored, and would help to guess the value.
     let value = std::mem::take(&mut call.value);
-    let asked = RequestContext::from_request(caller, &mut call)?;
+    let asked = api.take_request_key(&mut call)?;
     let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
     for host in hosts.iter().filter_map(AllowList::names).flatten() {
         crate::secrets::parse_host(host)?;
     }
     let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
-    caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
+    api.caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
     // A new value keeps the limit of the old one. If that changes meanwhile, so does the version, and this is read again.
     let old_hosts = || {
         let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
@@ -60,14 +53,15 @@ pub(super) async fn set(
         value,
         hosts: hosts.clone().unwrap_or_else(old_hosts),
     };
-    let version = store(api, (asked, Call::SetSecret), &new, change).await?;
+    let version = store(api, asked, Call::SetSecret, &new, change).await?;
     Ok(SetSecretReply { version })
 }
 
 /// Encrypts the next version of a secret, and proposes the change that contains it. Returns the version.
 pub(in crate::api) async fn store(
     api: &ApiContext,
-    (mut asked, call): (RequestContext, Call),
+    mut asked: RequestContext,
+    call: Call,
     new: &NewSecret,
     change: impl Fn(u64, EncryptedValue) -> AccessChange,
 ) -> Result<u64, ApiError> {
@@ -78,15 +72,13 @@ pub(in crate::api) async fn store(
         let (version, value) = {
             let view = api.replica.view();
             let stored = secret_version(&view, namespace, name).or_stop();
-            if reply_for_repeated_request(&view, &asked, call)?.is_some() {
+            if asked.reply_for_repeated_request(&view, call)?.is_some() {
                 return Ok(stored);
             }
-            let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(&view).or_stop())?;
             let version = stored + 1;
-            let sealed = encrypt((epoch, &*key), SecretId { namespace, name, version }, &new.value);
-            (version, sealed.ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
+            (version, seal(api, &view, SecretId { namespace, name, version }, &new.value)?)
         };
-        match propose(api, &asked, Command::Access(Box::new(change(version, value)))).await {
+        match asked.propose(api, Command::Access(Box::new(change(version, value)))).await {
             Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
             result => return Ok(result.map(|_| version)?),
         }
@@ -126,25 +118,15 @@ impl NewSecret {
     }
 }
 
-pub(super) async fn delete(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: DeleteSecretRequest,
-) -> Result<DeleteSecretReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn delete(api: &CallerApi, mut call: DeleteSecretRequest) -> Result<DeleteSecretReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let delete = AccessChange::DeleteSecret { namespace: namespace_or_default(call.namespace), name: call.name };
-    propose(api, &asked, Command::Access(Box::new(delete))).await?;
+    asked.propose(api, Command::Access(Box::new(delete))).await?;
     Ok(DeleteSecretReply {})
 }
 
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ListSecretsRequest,
-) -> Result<ListSecretsReply, ApiError> {
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    let access = caller.authorize(&view, Call::ListSecrets)?;
+pub(super) async fn list(api: &CallerApi, call: ListSecretsRequest) -> Result<ListSecretsReply, ApiError> {
+    let (view, access) = api.read(Call::ListSecrets).await?;
     let namespace = Some(call.namespace).filter(|namespace| !namespace.is_empty());
     if let Some(namespace) = &namespace {
         access.check_call(Call::ListSecrets, Some(namespace))?;
@@ -175,6 +157,17 @@ fn list_visible_secrets(
         Ok(())
     })?;
     Ok(secrets)
+}
+
+/// Encrypts a value with the newest cluster key.
+pub(super) fn seal(
+    api: &ApiContext,
+    view: &impl View,
+    id: SecretId<'_>,
+    value: &[u8],
+) -> Result<EncryptedValue, ApiError> {
+    let (epoch, key) = newest_key(&api.keys, &state::read_cluster_key_record(view).or_stop())?;
+    Ok(encrypt((epoch, &key), id, value).ok_or_else(|| status::internal_error("a secret could not be encrypted"))?)
 }
 
 #[cfg(test)]

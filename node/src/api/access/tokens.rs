@@ -1,11 +1,9 @@
 //! Access tokens. The caller makes the secret of a token and sends only its hash.
 
-use crate::api::ApiContext;
-use crate::api::changes::{key_reused_error, propose};
+use crate::api::changes::key_reused_error;
 use crate::api::idempotency::RequestContext;
 use crate::api::lists::page_size;
-use crate::api::reads::read_barrier;
-use crate::auth::Caller;
+use crate::api::{ApiContext, CallerApi};
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
@@ -26,36 +24,28 @@ pub(super) async fn propose_new_token(
     asked: &RequestContext,
     access: AccessChange,
 ) -> Result<u64, ApiError> {
-    match propose(api, asked, Command::Access(Box::new(access))).await? {
+    match asked.propose(api, Command::Access(Box::new(access))).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(key_reused_error()),
     }
 }
 
-pub(super) async fn create(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: CreateTokenRequest,
-) -> Result<CreateTokenReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn create(api: &CallerApi, mut call: CreateTokenRequest) -> Result<CreateTokenReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let token = new_token_from_wire(call)?;
     let id = propose_new_token(api, &asked, AccessChange::CreateToken(token)).await?;
     Ok(CreateTokenReply { id })
 }
 
-pub(super) async fn revoke(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: RevokeTokenRequest,
-) -> Result<RevokeTokenReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn revoke(api: &CallerApi, mut call: RevokeTokenRequest) -> Result<RevokeTokenReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let revoke = AccessChange::RevokeToken { id: call.id };
-    propose(api, &asked, Command::Access(Box::new(revoke))).await?;
+    asked.propose(api, Command::Access(Box::new(revoke))).await?;
     Ok(RevokeTokenReply {})
 }
 
-pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequest) -> Result<LoginReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
+pub(super) async fn login(api: &CallerApi, mut call: LoginRequest) -> Result<LoginReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
     let hash = secret_hash_from_wire(&call.secret_sha256)?;
     let id = propose_new_token(api, &asked, AccessChange::Login { hash, lifetime_ms: call.lifetime_ms }).await?;
     let token = state::access_token(&api.replica.view(), id).or_stop();
@@ -64,13 +54,9 @@ pub(super) async fn login(api: &ApiContext, caller: &Caller, mut call: LoginRequ
 }
 
 /// Revokes the caller's own token. Holders of the cluster key have none.
-pub(super) async fn logout(
-    api: &ApiContext,
-    caller: &Caller,
-    mut call: LogoutRequest,
-) -> Result<LogoutReply, ApiError> {
-    let asked = RequestContext::from_request(caller, &mut call)?;
-    let Principal::Token(id) = caller.principal else {
+pub(super) async fn logout(api: &CallerApi, mut call: LogoutRequest) -> Result<LogoutReply, ApiError> {
+    let asked = api.take_request_key(&mut call)?;
+    let Principal::Token(id) = api.caller.principal else {
         return Ok(Err(Rejection::wrong_state(
             "the caller",
             "a holder of the cluster key",
@@ -78,19 +64,13 @@ pub(super) async fn logout(
         ))?);
     };
     let revoke = AccessChange::RevokeToken { id };
-    propose(api, &asked, Command::Access(Box::new(revoke))).await?;
+    asked.propose(api, Command::Access(Box::new(revoke))).await?;
     Ok(LogoutReply {})
 }
 
-pub(super) async fn list(
-    api: &ApiContext,
-    caller: &Caller,
-    call: ListTokensRequest,
-) -> Result<ListTokensReply, ApiError> {
+pub(super) async fn list(api: &CallerApi, call: ListTokensRequest) -> Result<ListTokensReply, ApiError> {
     let limit = page_size(call.limit)?;
-    read_barrier(api).await?;
-    let view = api.replica.view();
-    caller.authorize(&view, Call::ListTokens)?;
+    let (view, _) = api.read(Call::ListTokens).await?;
     let (from, to) = keys::AccessToken::starting_at(call.after.saturating_add(1));
     let mut pairs = view.scan(Table::Access, &from, &to, limit + 1).or_stop();
     let more = pairs.len() > limit;

@@ -13,11 +13,7 @@
 //! `revoke_tokens` is part of the first command, so that no token fetches the new key, and of the last one, because the old key can create
 //! tokens until then.
 
-use crate::api::ApiContext;
-use crate::api::changes::{propose, reply_for_repeated_request};
-use crate::api::idempotency::RequestContext;
-use crate::api::reads::read_barrier;
-use crate::auth::Caller;
+use crate::api::{ApiContext, CallerApi};
 use crate::leader::reencrypt_secrets;
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
@@ -30,22 +26,17 @@ use sched_core::tables::{View, keys};
 use sched_core::{NodeId, Rejection, StorageFault};
 use sched_proto::v1::{ClusterKeyInfo, GetTrustRequest, RotateKeyRequest, TrustReply};
 use sched_trust::{ClusterKey, Fingerprint};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use tower::BoxError;
 
 /// How long a call waits until a majority has stored the new key. The client calls again.
 const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between looks at who has stored it.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) async fn get_key_status(
-    api: &ApiContext,
-    caller: &Caller,
-    _: GetTrustRequest,
-) -> Result<TrustReply, ApiError> {
-    read_barrier(api).await?;
-    caller.authorize(&api.replica.view(), Call::GetTrust)?;
+pub(super) async fn get_key_status(api: &CallerApi, _: GetTrustRequest) -> Result<TrustReply, ApiError> {
+    api.read(Call::GetTrust).await?;
     current_trust_reply(api).await
 }
 
@@ -80,26 +71,25 @@ fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, Stora
     Ok(left)
 }
 
-pub(super) async fn rotate_cluster_key(
-    api: &Arc<ApiContext>,
-    caller: &Caller,
-    mut call: RotateKeyRequest,
-) -> Result<TrustReply, ApiError> {
-    let mut asked = RequestContext::from_request(caller, &mut call)?;
-    if reply_for_repeated_request(&api.replica.view(), &asked, Call::RotateKey)?.is_none() {
+pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyRequest) -> Result<TrustReply, ApiError> {
+    let mut asked = api.take_request_key(&mut call)?;
+    let add_key = |Fingerprint(fingerprint), alone| {
+        Command::Access(Box::new(AccessChange::AddKey { fingerprint, alone, revoke_tokens: call.revoke_tokens }))
+    };
+    if asked.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
             Some(fingerprint) => fingerprint,
             None => create_cluster_key(api, call.now).await?,
         };
-        tracing::warn!(%fingerprint, by = caller.access.name, "the cluster gets a new key");
-        propose_add_key(api, &asked, fingerprint, false, call.revoke_tokens).await?;
+        tracing::warn!(%fingerprint, by = api.caller.access.name, "the cluster gets a new key");
+        asked.propose(api, add_key(fingerprint, false)).await?;
     }
     if call.now {
         wait_for_majority_to_store_key(api).await?;
         reencrypt_secrets(api).await?;
         asked.key = None;
-        propose_add_key(api, &asked, api.keys.fingerprint(), true, call.revoke_tokens).await?;
-        tracing::warn!(by = caller.access.name, "the older cluster keys were invalidated");
+        asked.propose(api, add_key(api.keys.fingerprint(), true)).await?;
+        tracing::warn!(by = api.caller.access.name, "the older cluster keys were invalidated");
     }
     // The caller may have authenticated with a key that is invalid now, and needs the new fingerprint.
     let mut reply = current_trust_reply(api).await?;
@@ -109,46 +99,34 @@ pub(super) async fn rotate_cluster_key(
     Ok(reply)
 }
 
-async fn propose_add_key(
-    api: &ApiContext,
-    asked: &RequestContext,
-    fingerprint: Fingerprint,
-    alone: bool,
-    revoke_tokens: bool,
-) -> Result<(), ApiError> {
-    let add = AccessChange::AddKey { fingerprint: fingerprint.0, alone, revoke_tokens };
-    propose(api, asked, Command::Access(Box::new(add))).await?;
-    Ok(())
-}
-
 /// Returns the fingerprint of a key that the leader has stored, and could not record yet.
 fn unrecorded_key_fingerprint(api: &ApiContext) -> Option<Fingerprint> {
-    let trust = state::read_cluster_key_record(&api.replica.view()).or_stop();
+    let trust = api.key_record();
     let own = api.keys.fingerprint();
     let is_new = trust.find_epoch(&own.0).is_none() && !trust.invalid.contains(&own.0);
     (is_new && !trust.keys.is_empty()).then_some(own)
 }
 
 /// Makes and stores a new cluster key, and returns its fingerprint. `alone` says that the old key does not sign it.
-async fn create_cluster_key(api: &Arc<ApiContext>, alone: bool) -> Result<Fingerprint, ApiError> {
-    let trust = state::read_cluster_key_record(&api.replica.view()).or_stop();
+async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint, ApiError> {
+    let trust = api.key_record();
     let keys = api.keys.clone();
     let (stored, members) = count_members_with_key(api);
     check_can_add_key(&trust, keys.fingerprint(), stored > members / 2)?;
     let stored = offload(move || {
         let old = keys.newest_cluster_key();
-        let new = if alone { ClusterKey::generate() } else { old.generate_successor() };
-        let new = new.map_err(|e| e.to_string())?;
+        let new = if alone { ClusterKey::generate() } else { old.generate_successor() }?;
+
         let fingerprint = new.fingerprint();
-        keys.add(trust.epoch() + 1, new).map_err(|e| e.to_string())?;
-        Ok::<Fingerprint, String>(fingerprint)
+        keys.add(trust.epoch() + 1, new)?;
+        Ok::<_, BoxError>(fingerprint)
     });
     Ok(stored.await?.map_err(|problem| {
-        status::from_reject(&Rejection::wrong_state(
+        Rejection::wrong_state(
             "the cluster key",
             format!("still the old one: {problem}"),
             "see the leader's log, or invalidate the older keys: schedcli cluster rotate-key --now",
-        ))
+        )
     })?)
 }
 
@@ -170,7 +148,7 @@ fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) 
 
 /// Returns how many members have stored the newest key, and how many there are.
 fn count_members_with_key(api: &ApiContext) -> (usize, usize) {
-    let stored_by = state::read_cluster_key_record(&api.replica.view()).or_stop().stored_by;
+    let stored_by = api.key_record().stored_by;
     let members = api.replica.members();
     let stored = members.iter().filter(|member| stored_by.contains(&member.node)).count();
     (stored, members.len())

@@ -12,7 +12,7 @@ use sched_core::trace::TraceContext;
 use sched_core::{StorageFault, Timestamp};
 
 /// A signal to a monitoring service.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct MonitorPing {
     /// Address of the check.
     pub(super) url: String,
@@ -35,12 +35,9 @@ impl MonitorPing {
     pub(super) fn for_cluster(url: &str) -> Self {
         Self {
             url: url.to_owned(),
-            event: "",
             text: "the scheduler works\n".to_owned(),
             subject: "cluster".to_owned(),
-            run_id: None,
-            namespace: String::new(),
-            rules: None,
+            ..Self::default()
         }
     }
 

@@ -84,7 +84,7 @@ impl Endpoint {
         match to {
             NotifyTarget::Channel(name) => {
                 let channel = Channel::read(view, name).or_stop().ok_or("it does not exist")?;
-                let address = decrypt_secret(shared, view, (ADDRESS_NAMESPACE, name), |_| true).or_stop();
+                let address = decrypt_secret(shared, view, ADDRESS_NAMESPACE, name, |_| true).or_stop();
                 let address = address.map_err(|problem| format!("its address {problem}"))?;
                 Self::parse(&String::from_utf8_lossy(&address), Some(channel.format))?.with_secrets(
                     shared,
@@ -109,7 +109,7 @@ impl Endpoint {
     ) -> Result<Self, String> {
         for name in signing_secrets(self.url.as_str())? {
             let value =
-                decrypt_secret(shared, view, (namespace, name), |secret| may_send_to(&secret.hosts, self.url.as_str()))
+                decrypt_secret(shared, view, namespace, name, |secret| may_send_to(&secret.hosts, self.url.as_str()))
                     .or_stop();
             self.secrets.push(value.map_err(|problem| format!("secret {name:?} {problem}"))?);
         }

@@ -1,6 +1,6 @@
 //! Messages: one or more notifications for a receiver, in words.
 
-use crate::shared::{SharedNodeState, StopOnFault, cluster_id_hex};
+use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use jiff::tz::TimeZone;
 use sched_core::Timestamp;
@@ -118,7 +118,7 @@ impl Message {
         };
         Self {
             items: notices.into_iter().map(item).collect(),
-            cluster: cluster_id_hex(&shared.replica.watch_bootstrap_state().borrow()),
+            cluster: shared.cluster_id(),
             dashboard,
             now: shared.clock.now(),
         }

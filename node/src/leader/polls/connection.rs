@@ -7,7 +7,7 @@ use crate::leader::LeaderTerm;
 use crate::leader::link::Link;
 use crate::leader::registry::HEARTBEAT_INTERVAL;
 use crate::leader::sessions::{WorkerConnection, open_session};
-use crate::shared::{SharedNodeState, StopOnFault};
+use crate::shared::StopOnFault;
 use crate::{state, status};
 use prost::Message as _;
 use sched_core::Timestamp;
@@ -102,7 +102,6 @@ fn to_wire((token, run): &AttemptKey) -> Attempt {
 
 /// An open session, and the leader's messages that its worker has not shown to have received.
 pub(super) struct PolledConnection {
-    shared: Arc<SharedNodeState>,
     term: Arc<LeaderTerm>,
     hello: Hello,
     worker: WorkerConnection,
@@ -131,18 +130,12 @@ impl Drop for PolledConnection {
 }
 
 impl PolledConnection {
-    pub(super) async fn open(
-        shared: Arc<SharedNodeState>,
-        term: Arc<LeaderTerm>,
-        caller: &Caller,
-        poll: &Poll,
-    ) -> Result<Self, Status> {
+    pub(super) async fn open(term: Arc<LeaderTerm>, caller: &Caller, poll: &Poll) -> Result<Self, Status> {
         let (link, messages) = Link::new();
         let hello = Hello { held: poll.running.union(&poll.ended).map(to_wire).collect(), ..poll.hello.clone() };
-        let opened = open_session(&shared, &term, caller, hello, &link).await;
+        let opened = open_session(&term, caller, hello, &link).await;
         Ok(Self {
             worker: opened.map_err(|failure| convert::status_from_failure(&failure))?,
-            shared,
             term,
             hello: poll.hello.clone(),
             messages,
@@ -210,7 +203,7 @@ impl PolledConnection {
 
     /// Notes what the worker holds, and returns the poll as a message of a stream.
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
-        let view = self.shared.replica.shared_view();
+        let view = self.term.replica.shared_view();
         // A late poll may have opened the session, without these attempts.
         for key @ (token, run) in poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key)) {
             let run = state::read_run(&view, *run).or_stop();
@@ -249,7 +242,7 @@ impl PolledConnection {
     }
 
     async fn send(&self, message: FromWorker) {
-        self.worker.handle_message(&self.shared, &self.term, message).await;
+        self.worker.handle_message(&self.term, message).await;
     }
 
     async fn receive_next(&mut self, poll: &Poll) -> Result<(), Status> {
@@ -278,7 +271,7 @@ impl PolledConnection {
             self.stopping.entry(key).or_default();
         }
         for request in message.output_requests {
-            self.readers.add(&self.shared.replica.shared_view(), request, &poll.running);
+            self.readers.add(&self.term.replica.shared_view(), request, &poll.running);
         }
     }
 
@@ -290,7 +283,7 @@ impl PolledConnection {
     /// Returns the offered attempts that may start according to the tables, and asks for the grants that others need.
     async fn find_starts(&mut self) -> Vec<pb::Run> {
         let (mut start, mut bytes, mut message) = (Vec::new(), 0, FromWorker::default());
-        let view = self.shared.replica.shared_view();
+        let view = self.term.replica.shared_view();
         // A poll that creates a session may be a late one of a worker that has left. A grant would make the run LOST.
         let may_grant = !self.is_new || self.worker.opened_at_position != self.worker.session.0;
         let has_several = self.running.len() + self.offered.len() > 1;
@@ -304,7 +297,7 @@ impl PolledConnection {
             if run.stopping.is_some() || self.stopping.contains_key(key) {
                 self.stopping.entry(*key).or_default();
             } else if matches!(run.state, RunState::Assigned { .. }) {
-                let must_wait = has_several && waits_to_be_alone(&run, self.shared.clock.now());
+                let must_wait = has_several && waits_to_be_alone(&run, self.term.clock.now());
                 message.grant_requests.extend((may_grant && !must_wait).then(|| to_wire(key)));
             } else if bytes < START_BYTES_MAX {
                 bytes += offer.encoded_len();

@@ -72,16 +72,21 @@ impl SlotShares {
 
 impl SessionEntry {
     fn queue_names(&self) -> impl Iterator<Item = &str> {
-        let unnamed = serves_queue(&self.queues, None).then_some("");
-        self.queues.iter().map(String::as_str).chain(unnamed)
+        let unnamed = serves_queue(&self.params.queues, None).then_some("");
+        self.params.queues.iter().map(String::as_str).chain(unnamed)
     }
 
     pub(super) fn meets_requirements(&self, demands: &WorkerRequirements) -> bool {
-        demands.allows_worker(&self.worker, &self.queues, (&self.labels, self.dedicated), &self.namespaces)
+        demands.allows_worker(
+            &self.params.worker,
+            &self.params.queues,
+            (&self.params.labels, self.params.dedicated),
+            &self.params.namespaces,
+        )
     }
 
     fn rank(&self, id: SessionId) -> Option<AssignmentRank> {
-        let has_place = self.accepts_runs() && self.used_slots() < self.slots + self.prefetch;
+        let has_place = self.accepts_runs() && self.used_slots() < self.params.slots + self.params.prefetch;
         let has_lone_run = matches!(self.suspect, Some((_, Isolation::Alone)));
         (has_place && !self.is_drained && !has_lone_run).then_some((self.free_slots() == 0, self.used_slots(), id))
     }
@@ -161,7 +166,7 @@ impl Slots<'_> {
     pub(in crate::leader) fn choose_worker(&self, demands: &WorkerRequirements) -> Option<SessionId> {
         let mut best = None;
         for (id, entry) in self.matching_workers(demands, false) {
-            let distance = demands.preference_penalty(&entry.worker, &entry.labels);
+            let distance = demands.preference_penalty(&entry.params.worker, &entry.params.labels);
             if distance == (0, false) {
                 return Some(id);
             }
@@ -254,7 +259,7 @@ impl Slots<'_> {
 
     /// Returns the name of a session's worker.
     pub(in crate::leader) fn session_worker(&self, id: SessionId) -> Option<&str> {
-        self.0.sessions.get(&id).map(|entry| entry.worker.as_str())
+        self.0.sessions.get(&id).map(|entry| entry.params.worker.as_str())
     }
 
     /// Whether a run has a slot of this worker.
@@ -334,7 +339,8 @@ impl Slots<'_> {
     /// Reads from the tables what missed effects would have said.
     pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), StorageFault> {
         self.0.drained = state::drained_worker_names(view)?;
-        let is_drained = |(id, entry): (&SessionId, &SessionEntry)| (*id, self.0.drained.contains(&entry.worker));
+        let is_drained =
+            |(id, entry): (&SessionId, &SessionEntry)| (*id, self.0.drained.contains(&entry.params.worker));
         for (id, is_drained) in self.0.sessions.iter().map(is_drained).collect::<Vec<_>>() {
             self.0.update_session(id, |entry| entry.is_drained = is_drained);
             self.0.load_held_attempts(view, id)?;
