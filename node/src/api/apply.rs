@@ -3,7 +3,7 @@
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
 //! of the tables that is thrown away, so it refuses what the real call refuses.
 
-use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, key_reused_error, load_task};
+use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, apply_to_staged_tables, key_reused_error, load_task};
 use super::idempotency::RequestContext;
 use super::reads::optional_task;
 use super::{CallerApi, definitions, reads, submit, warnings};
@@ -13,13 +13,12 @@ use crate::leader::{Leadership, disk_guard};
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};
-use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::call::Call;
 use sched_core::ids::{DEFAULT_NAMESPACE, TaskId, TaskRef};
 use sched_core::schedule::Schedule;
 use sched_core::tables::{StagedView, View};
 use sched_core::task::{TaskSpec, TaskState};
-use sched_core::{Command, CommandWithOrigin, Entry, Rejection, Reply, Timestamp};
+use sched_core::{Command, CommandWithOrigin, Rejection, Reply, Timestamp};
 use sched_document::{Context, Document, Task, apply_merge_patch, differences, parse_field};
 use sched_proto::convert;
 use sched_proto::v1::apply_request::Definition;
@@ -319,19 +318,4 @@ async fn dry_run(api: &CallerApi, plan: ApplyPlan, now: Timestamp) -> Result<App
         task.id = 0;
     }
     Ok(ApplyReply { result: result.into(), generation: task.generation, task: Some(task), changed, warnings })
-}
-
-/// Applies items without their request keys, and returns the reply to the last one.
-pub(super) fn apply_to_staged_tables(
-    tables: &mut StagedView<impl View>,
-    now: Timestamp,
-    items: Vec<CommandWithOrigin>,
-) -> Result<Reply, ApiError> {
-    let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
-    // Any position will do: it only names attempts and lines of the audit log.
-    let outcomes = apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
-    match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
-        Some(reply) => Ok(reply?),
-        None => Err(status::internal_error("a dry run without a command").into()),
-    }
 }

@@ -5,8 +5,8 @@
 
 use super::CallerApi;
 use super::access::secrets::namespace_or_default;
-use super::apply::{apply_to_staged_tables, plan_definition_change};
-use super::changes::TRIES_ON_CONFLICT_MAX;
+use super::apply::plan_definition_change;
+use super::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables};
 use super::idempotency::RequestContext;
 use crate::auth::origin;
 use crate::shared::StopOnFault;

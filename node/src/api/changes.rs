@@ -1,6 +1,5 @@
 //! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
 
-use super::apply::apply_to_staged_tables;
 use super::idempotency::RequestContext;
 use super::reads::{self, complete_task_reply, task_and_status};
 use super::{ApiContext, CallerApi, warnings};
@@ -10,14 +9,15 @@ use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::zones::SystemZones;
 use crate::{state, status};
+use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::call::Call;
 use sched_core::command::{Command, DueOccurrences, Reply};
 use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
-use sched_core::tables::StagedView;
+use sched_core::tables::{StagedView, View};
 use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule};
-use sched_core::{Rejection, Timestamp, validate};
+use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp, validate};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
 use sched_proto::v1::{
@@ -380,4 +380,19 @@ pub(super) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Resu
         planned.run = None;
     }
     Ok(reply)
+}
+
+/// Applies items without their request keys, and returns the reply to the last one.
+pub(super) fn apply_to_staged_tables(
+    tables: &mut StagedView<impl View>,
+    now: Timestamp,
+    items: Vec<CommandWithOrigin>,
+) -> Result<Reply, ApiError> {
+    let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
+    // Any position will do: it only names attempts and lines of the audit log.
+    let outcomes = apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
+    match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
+        Some(reply) => Ok(reply?),
+        None => Err(status::internal_error("a dry run without a command").into()),
+    }
 }

@@ -1,7 +1,7 @@
 //! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
 
 use super::reads::{find_run, optional_task, progress, resolve_task};
-use super::task_lists::Filter;
+use super::task_filter::Filter;
 use super::{CallerApi, redact};
 use crate::clock::Clock;
 use crate::shared::{StopOnFault, offload};

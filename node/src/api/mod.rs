@@ -25,6 +25,7 @@ mod reads;
 mod redact;
 mod service;
 mod submit;
+mod task_filter;
 mod task_lists;
 mod timeline;
 mod warnings;

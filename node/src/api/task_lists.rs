@@ -4,6 +4,7 @@
 use super::CallerApi;
 use super::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
 use super::reads::{task_to_wire, with_next_occurrence};
+use super::task_filter::Filter;
 use crate::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY, decode_run_id};
@@ -15,7 +16,6 @@ use sched_core::access::Access;
 use sched_core::call::Call;
 use sched_core::command::{SpoolAction, SpoolOp};
 use sched_core::ids::TaskId;
-use sched_core::limits::NAME_BYTES_MAX;
 use sched_core::plan::missed_during_pause;
 use sched_core::schedule::Occurrences;
 use sched_core::tables::{
@@ -27,71 +27,12 @@ use sched_core::{StorageFault, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
-use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Names compared with a text per page. Each is a short key.
 const NAMES_READ_MAX: usize = 50_000;
 /// Index entries read at once.
 pub(super) const INDEX_PAGE_SIZE: usize = 1024;
-
-/// Which tasks a list has: all that match each part. The default lets every task through.
-#[derive(Default)]
-pub(super) struct Filter {
-    namespace: Option<String>,
-    labels: BTreeMap<String, String>,
-    /// Part of the name or of the title of a job, in lower case; empty for every task.
-    text: String,
-}
-
-impl Filter {
-    /// Reads a filter.
-    ///
-    /// # Errors
-    /// The text is too long for a name.
-    pub(super) fn new(namespace: Option<String>, labels: BTreeMap<String, String>, text: &str) -> Result<Self, Status> {
-        if text.len() > NAME_BYTES_MAX {
-            let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
-            return Err(status::invalid_field("text", problem));
-        }
-        Ok(Self { namespace: namespace.filter(|namespace| !namespace.is_empty()), labels, text: text.to_lowercase() })
-    }
-
-    /// Whether the filter lets every task through.
-    pub(super) fn matches_all(&self) -> bool {
-        self.namespace.is_none() && self.labels.is_empty() && self.text.is_empty()
-    }
-
-    /// Whether the filter lets a task through.
-    pub(super) fn matches(&self, task: &Task) -> bool {
-        let (spec, name) = (&task.spec, task.spec.name.as_deref().unwrap_or_default());
-        let namespace = self.namespace.as_ref();
-        namespace.is_none_or(|namespace| *namespace == spec.namespace)
-            && (self.matches_name(name) || spec.job_title().is_some_and(|title| self.matches_name(&title)))
-            && self.labels.iter().all(|(label, value)| spec.labels.get(label) == Some(value))
-    }
-
-    fn matches_name(&self, name: &str) -> bool {
-        self.text.is_empty() || name.to_lowercase().contains(&self.text)
-    }
-
-    /// Checks that the caller has access to the namespace that the filter names.
-    ///
-    /// # Errors
-    /// It has not.
-    pub(super) fn check_access(&self, access: &Access, call: Call) -> Result<(), ApiError> {
-        self.namespace.iter().try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
-    }
-
-    /// Returns the namespaces to read one after the other; `None` stands for all at once.
-    pub(super) fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
-        match (&self.namespace, access.rights.all_namespaces().names()) {
-            (Some(namespace), _) => vec![Some(namespace.clone())],
-            (None, None) => vec![None],
-            (None, Some(names)) => names.iter().cloned().map(Some).collect(),
-        }
-    }
-}
 
 /// An index with tasks in its keys or values.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -497,6 +438,7 @@ mod tests {
     use sched_core::schedule::Schedule;
     use sched_core::tables::MemTables;
     use sched_core::task::{EncodedAction, TaskSpec};
+    use std::collections::BTreeMap;
 
     fn list_page(seen: (&MemTables, &Access), wanted: &TaskQuery, position: Position, limit: usize) -> ListTasksReply {
         let (zones, search) = (SystemZones::open(), expired_search_limit());

@@ -4,7 +4,7 @@
 //! changes of one record may show the same.
 
 use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_to_wire};
-use super::{CallerApi, task_lists};
+use super::{CallerApi, task_filter};
 use crate::events::{Change, EventId};
 use crate::shared::StopOnFault;
 use crate::shares::Place;
@@ -35,7 +35,7 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 struct Filter {
     task: Option<TaskId>,
     /// Tasks that the changes are about.
-    tasks: task_lists::Filter,
+    tasks: task_filter::Filter,
     /// Empty for all.
     kinds: Vec<WatchKind>,
 }
@@ -63,7 +63,7 @@ pub(super) async fn stream_events(
             status::invalid_field("after", problem)
         })?),
     };
-    let tasks = task_lists::Filter::new(call.namespace, call.labels, "")?;
+    let tasks = task_filter::Filter::new(call.namespace, call.labels, "")?;
     let view = api.replica.view();
     let access = api.caller.authorize(&view, Call::Watch)?;
     tasks.check_access(&access, Call::Watch)?;

@@ -1,14 +1,13 @@
 //! Worker reports. The dispatcher proposes them, through the internal queue that clients cannot fill. They are answered after commit.
 
 use super::link::Link;
-use super::sessions::restored_journal_refusal;
 use crate::shared::SharedNodeState;
 use parking_lot::Mutex;
 use sched_core::Rejection;
 use sched_core::command::{CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_proto::convert::worker::attempt_to_wire;
-use sched_proto::worker::ToWorker;
+use sched_proto::worker::{Refused, ToWorker};
 use sched_raft::ProposeError;
 use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
@@ -145,6 +144,14 @@ fn answer_report(
             message.recorded.push(attempt_to_wire(run, token));
         }
     }
+}
+
+/// Returns the last message to a worker with a restored or copied journal.
+pub(super) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
+    shared.counters.journals_refused.add(1);
+    tracing::error!(error = %reason, "worker journal refused");
+    let refused = Refused { reason: reason.to_owned(), retry_after_ms: 1, new_journal: true };
+    ToWorker { refused: Some(refused), ..ToWorker::default() }
 }
 
 #[cfg(test)]

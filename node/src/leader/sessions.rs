@@ -6,7 +6,7 @@
 use super::effects::{assigned_runs_message, send_in_parts};
 use super::link::Link;
 use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message, refusal_message};
-use super::reports::{Report, ReportKind};
+use super::reports::{Report, ReportKind, restored_journal_refusal};
 use super::{LeaderTerm, Leadership, propose_item};
 use crate::auth::{self, Caller};
 use crate::shared::{SharedNodeState, StopOnFault};
@@ -26,7 +26,7 @@ use sched_proto::convert::worker::{
     session_to_wire,
 };
 use sched_proto::v1::{Failure, FailureKind};
-use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, Refused, ToWorker, Welcome};
+use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, ToWorker, Welcome};
 use sched_proto::{convert, v1, worker as pb};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::pin::pin;
@@ -139,14 +139,6 @@ fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
         kind if convert::is_retryable(kind) => refusal_message(failure.message, RETRY_AFTER_MS),
         _ => refusal_message(failure.message, 10 * RETRY_AFTER_MS),
     }
-}
-
-/// Returns the last message to a worker with a restored or copied journal.
-pub(super) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
-    shared.counters.journals_refused.add(1);
-    tracing::error!(error = %reason, "worker journal refused");
-    let refused = Refused { reason: reason.to_owned(), retry_after_ms: 1, new_journal: true };
-    ToWorker { refused: Some(refused), ..ToWorker::default() }
 }
 
 /// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
