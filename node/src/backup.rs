@@ -97,9 +97,9 @@ pub(crate) async fn open_backup_stream(
 ) -> Result<ChunkStream, Status> {
     if shared.is_leading()
         && !passed_on
-        && let Some(pieces) = request_from_follower(shared, &call).await
+        && let Some(chunks) = request_from_follower(shared, &call).await
     {
-        return Ok(pieces);
+        return Ok(chunks);
     }
     let message = call.into_inner();
     let shared = shared.clone();

@@ -75,8 +75,8 @@ impl EmbeddedWorker {
     }
 
     /// Stops the worker: see [`WorkerHandle::stop`].
-    pub(crate) async fn stop(self, patience: Duration) {
-        self.handle.stop(patience).await;
+    pub(crate) async fn stop(self, drain_timeout: Duration) {
+        self.handle.stop(drain_timeout).await;
         self.leader.abort();
     }
 }

@@ -300,8 +300,8 @@ impl Node {
     pub async fn stop(self) {
         let shared = self.services.api.shared.clone();
         shared.stopping.cancel();
-        let patience = Duration::from_millis(shared.config.drain_ms);
-        let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(patience)));
+        let drain_timeout = Duration::from_millis(shared.config.drain_ms);
+        let mut worker = self.worker.map(|worker| tokio::spawn(worker.stop(drain_timeout)));
         // A goodbye during a hand-over would be lost, and the runs that were assigned meanwhile would wait for the lease.
         if let Some(leaving) = &mut worker
             && timeout(WORKER_STOP_TIMEOUT, leaving).await.is_ok()

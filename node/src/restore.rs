@@ -331,9 +331,9 @@ impl Backup {
             loop {
                 let left = file.size - offset;
                 let length = usize::try_from(left).unwrap_or(usize::MAX).min(CHUNK_BYTES);
-                let piece = &mut buffer[..length];
-                self.file.read_exact(piece).map_err(failed)?;
-                each(file, offset, piece)?;
+                let chunk = &mut buffer[..length];
+                self.file.read_exact(chunk).map_err(failed)?;
+                each(file, offset, chunk)?;
                 offset += length as u64;
                 if offset == file.size {
                     break;

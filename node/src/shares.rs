@@ -14,13 +14,13 @@ use std::collections::HashMap;
 use std::sync::Arc;
 
 /// Holders without a place whose last turn is remembered: as many namespaces as can have rules.
-const IDLE_HOLDERS_MAX: usize = sched_core::limits::NAMESPACES_MAX as usize;
+const IDLE_KEYS_MAX: usize = sched_core::limits::NAMESPACES_MAX as usize;
 
 /// A namespace, a token or a receiver, as a hash.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
-pub(crate) struct Holder(pub(crate) u64);
+pub(crate) struct QuotaKey(pub(crate) u64);
 
-impl Holder {
+impl QuotaKey {
     pub(crate) fn from_name(name: &str) -> Self {
         Self(identity_hash(name.as_bytes()))
     }
@@ -30,7 +30,7 @@ impl Holder {
 pub(crate) type Standing = (usize, u64);
 
 /// A place in a pool. It counts for its holder and for the pool until it is dropped.
-pub(crate) struct Place {
+pub(crate) struct Permit {
     _counts: [Arc<()>; 2],
 }
 
@@ -38,35 +38,35 @@ pub(crate) struct Place {
 #[derive(Default)]
 pub(crate) struct Shares {
     /// Count and last turn. Each place is a further reference to the count.
-    holders: HashMap<Holder, (Arc<()>, u64)>,
+    keys: HashMap<QuotaKey, (Arc<()>, u64)>,
     all: Arc<()>,
     turns: u64,
 }
 
 impl Shares {
     /// Gives a place to a holder.
-    pub(crate) fn take(&mut self, holder: Holder) -> Place {
-        if self.holders.len() > 2 * self.total() + IDLE_HOLDERS_MAX {
-            self.holders.retain(|_, (count, _)| Arc::strong_count(count) > 1);
+    pub(crate) fn take(&mut self, key: QuotaKey) -> Permit {
+        if self.keys.len() > 2 * self.total() + IDLE_KEYS_MAX {
+            self.keys.retain(|_, (count, _)| Arc::strong_count(count) > 1);
         }
         self.turns += 1;
-        let (count, turn) = self.holders.entry(holder).or_default();
+        let (count, turn) = self.keys.entry(key).or_default();
         *turn = self.turns;
-        Place { _counts: [count.clone(), self.all.clone()] }
+        Permit { _counts: [count.clone(), self.all.clone()] }
     }
 
-    pub(crate) fn standing(&self, holder: Holder) -> Standing {
-        let known = self.holders.get(&holder);
+    pub(crate) fn standing(&self, key: QuotaKey) -> Standing {
+        let known = self.keys.get(&key);
         known.map_or((0, 0), |(count, turn)| (Arc::strong_count(count) - 1, *turn))
     }
 
-    pub(crate) fn held_by(&self, holder: Holder) -> usize {
-        self.standing(holder).0
+    pub(crate) fn held_by(&self, key: QuotaKey) -> usize {
+        self.standing(key).0
     }
 
     /// Whether a holder has fewer places than are free. The pool has twice the `share` that a holder gets when it is alone.
-    pub(crate) fn has_room_for(&self, holder: Holder, share: usize) -> bool {
-        self.held_by(holder) + self.total() < share.saturating_mul(2)
+    pub(crate) fn has_room_for(&self, key: QuotaKey, share: usize) -> bool {
+        self.held_by(key) + self.total() < share.saturating_mul(2)
     }
 
     fn total(&self) -> usize {
@@ -87,9 +87,9 @@ impl Pool {
         Self { share, shares }
     }
 
-    pub(crate) fn try_take(&self, holder: Holder) -> Option<Place> {
+    pub(crate) fn try_take(&self, key: QuotaKey) -> Option<Permit> {
         let mut shares = self.shares.lock();
-        shares.has_room_for(holder, self.share).then(|| shares.take(holder))
+        shares.has_room_for(key, self.share).then(|| shares.take(key))
     }
 }
 
@@ -102,13 +102,13 @@ mod tests {
         let names = ["ops all", "http://127.0.0.1:21601/SVUesm21H133}$r namespace shop"];
         let [one, other] = names.map(|name| sched_core::hash::stable_hash(name.as_bytes()));
         assert_eq!(one, other);
-        assert_ne!(Holder::from_name(names[0]), Holder::from_name(names[1]));
+        assert_ne!(QuotaKey::from_name(names[0]), QuotaKey::from_name(names[1]));
     }
 
     #[test]
     fn each_holder_leaves_as_many_places_as_it_has() {
         let pool = Pool::new(4);
-        let fill = |holder| std::iter::from_fn(|| pool.try_take(Holder(holder))).collect::<Vec<_>>();
+        let fill = |key| std::iter::from_fn(|| pool.try_take(QuotaKey(key))).collect::<Vec<_>>();
         let held = [1, 2, 3, 4, 5].map(fill);
         assert_eq!(held.each_ref().map(Vec::len), [4, 2, 1, 1, 0]);
         drop(held);
@@ -118,9 +118,9 @@ mod tests {
     #[test]
     fn only_holders_without_a_place_are_forgotten() {
         let mut shares = Shares::default();
-        let _kept = shares.take(Holder(0));
-        (1..3 * IDLE_HOLDERS_MAX as u64).for_each(|holder| drop(shares.take(Holder(holder))));
-        assert!(shares.holders.len() < 2 * IDLE_HOLDERS_MAX);
-        assert_eq!(shares.held_by(Holder(0)), 1);
+        let _kept = shares.take(QuotaKey(0));
+        (1..3 * IDLE_KEYS_MAX as u64).for_each(|key| drop(shares.take(QuotaKey(key))));
+        assert!(shares.keys.len() < 2 * IDLE_KEYS_MAX);
+        assert_eq!(shares.held_by(QuotaKey(0)), 1);
     }
 }

@@ -35,17 +35,17 @@ pub(super) struct ApplyPlan {
 }
 
 pub(super) async fn apply_task_definition(api: &CallerApi, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         api.read_barrier().await?;
         // Before any precondition: the first request has changed their subject.
-        if let Some(stored) = asked.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
+        if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
             let first_call = stored.call;
-            let reply = stored.into_matching_reply(first_call, asked.content)?;
+            let reply = stored.into_matching_reply(first_call, context.content)?;
             return build_apply_reply(api, &reply, first_call == Call::Submit, Vec::new()).await;
         }
         let now = api.leader_time().await?;
-        let plan = plan_definition_change(api, &asked, &call, now).await?;
+        let plan = plan_definition_change(api, &context, &call, now).await?;
         if call.dry_run {
             return dry_run(api, plan, now).await;
         }
@@ -64,7 +64,7 @@ pub(super) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
 
 pub(super) async fn plan_definition_change(
     api: &CallerApi,
-    asked: &RequestContext,
+    context: &RequestContext,
     call: &ApplyRequest,
     now: Timestamp,
 ) -> Result<ApplyPlan, ApiError> {
@@ -76,14 +76,14 @@ pub(super) async fn plan_definition_change(
     let (mut items, stored) = match stored {
         Some(ended) if has_ended_but_has_live_parents(&ended, &wanted.spec, is_parent_alive) => {
             let task = TaskRef::Id(ended.id);
-            let dequeue = asked.to_proposal_item(Command::Dequeue { task, kill: false });
+            let dequeue = context.to_proposal_item(Command::Dequeue { task, kill: false });
             (vec![CommandWithOrigin { request: None, ..dequeue }], None)
         }
         stored => (Vec::new(), stored),
     };
     let (mut command, changed) = match stored {
-        Some(stored) => update_command(api, asked, wanted, stored, now).await?,
-        None => (submit_command(api, asked, wanted, now).await?, Vec::new()),
+        Some(stored) => update_command(api, context, wanted, stored, now).await?,
+        None => (submit_command(api, context, wanted, now).await?, Vec::new()),
     };
     let result = match &command {
         Command::Submit { .. } => ApplyResult::Created,
@@ -96,7 +96,7 @@ pub(super) async fn plan_definition_change(
     if let Command::Submit { policy, .. } | Command::Update { policy, .. } = &mut command {
         policy.needs.retain(|name| !(call.dry_run && call.created_before.contains(name)));
     }
-    items.push(asked.to_proposal_item(command));
+    items.push(context.to_proposal_item(command));
     Ok(ApplyPlan { result, changed, items })
 }
 
@@ -219,14 +219,14 @@ fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
 
 async fn submit_command(
     api: &CallerApi,
-    asked: &RequestContext,
+    context: &RequestContext,
     wanted: Task,
     now: Timestamp,
 ) -> Result<Command, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let (basis, asked) = (submit::SubmitContext::new(api, api.replica.view(), now), asked.clone());
+    let (basis, context) = (submit::SubmitContext::new(api, api.replica.view(), now), context.clone());
     let request = v1::SubmitRequest { task: Some(wanted.to_message()), late_ok: wanted.late_ok, ..Default::default() };
-    let work = move || basis.build_submit_command(&mut CalendarCache::default(), &asked, request);
+    let work = move || basis.build_submit_command(&mut CalendarCache::default(), &context, request);
     Ok(api.compute(work).await??)
 }
 
@@ -234,7 +234,7 @@ async fn submit_command(
 /// repetition must not undo what others change meanwhile.
 async fn update_command(
     api: &CallerApi,
-    asked: &RequestContext,
+    context: &RequestContext,
     mut wanted: Task,
     stored: TaskSnapshot,
     now: Timestamp,
@@ -257,8 +257,8 @@ async fn update_command(
         ..Default::default()
     };
     let basis = definitions::UpdateContext::read(api, request.spec.as_ref())?;
-    let (zones, asked) = (api.zones.clone(), asked.clone());
-    let work = move || basis.build_update_command(&zones, stored, &request, &asked, now);
+    let (zones, context) = (api.zones.clone(), context.clone());
+    let work = move || basis.build_update_command(&zones, stored, &request, &context, now);
     let command = api.compute(work).await??;
     Ok((command, changed.into_iter().map(str::to_owned).collect()))
 }

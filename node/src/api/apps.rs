@@ -96,11 +96,11 @@ async fn plan_changes(
     names: &BTreeSet<String>,
     now: Timestamp,
 ) -> Result<(ApplyAppReply, Vec<CommandWithOrigin>), ApiError> {
-    let (asked, mut reply, mut items) =
+    let (context, mut reply, mut items) =
         (RequestContext::without_key(&api.caller), ApplyAppReply::default(), Vec::new());
     for task in &call.tasks {
         let request = ApplyRequest { definition: Some(Definition::Spec(task.clone())), ..ApplyRequest::default() };
-        let plan = plan_definition_change(api, &asked, &request, now).await?;
+        let plan = plan_definition_change(api, &context, &request, now).await?;
         match plan.result {
             ApplyResult::Created => reply.created.push(task.name().to_owned()),
             ApplyResult::Updated => reply.updated.push(task.name().to_owned()),
@@ -114,7 +114,7 @@ async fn plan_changes(
         for (id, name) in
             find_stored_tasks(&view, call).or_stop()?.into_iter().filter(|(_, name)| !names.contains(name))
         {
-            items.push(asked.to_proposal_item(Command::Dequeue { task: TaskRef::Id(id), kill: false }));
+            items.push(context.to_proposal_item(Command::Dequeue { task: TaskRef::Id(id), kill: false }));
             reply.dequeued.push(name);
         }
     }

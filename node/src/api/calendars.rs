@@ -7,7 +7,7 @@ use super::{ApiContext, CallerApi, redact};
 use crate::calendar_fetch::{self, FetchedCalendar};
 use crate::leader::disk_guard;
 use crate::shared::StopOnFault;
-use crate::shares::{Holder, Pool};
+use crate::shares::{Pool, QuotaKey};
 use crate::status;
 use crate::status::ApiError;
 use sched_core::access::{Access, NamespaceRules};
@@ -35,12 +35,12 @@ static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_M
 
 pub(super) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result<SetCalendarReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (mut calendar, mut warnings) = (from_wire::calendar(call.calendar)?, Vec::new());
     validate::validate_calendar(&calendar)?;
     if let Some(source) = calendar.source.take() {
-        if let Some(reply) = asked.reply_for_repeated_request(&api.replica.view(), Call::SetCalendar)? {
+        if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), Call::SetCalendar)? {
             return build_set_reply(api, &namespace, &name, &reply, warnings);
         }
         FetchedCalendar { calendar, warnings } = fetch_source(api, &namespace, (calendar, *source)).await?;
@@ -52,7 +52,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result
         calendar: Box::new(calendar),
         generation: call.generation,
     };
-    let reply = asked.propose(api, command).await?;
+    let reply = context.propose(api, command).await?;
     build_set_reply(api, &namespace, &name, &reply, warnings)
 }
 
@@ -95,7 +95,7 @@ async fn fetch_source(
         NamespaceRules::read(&view, namespace).or_stop()
     };
     let now = api.leader_time().await?;
-    let Some(_place) = FETCHES.try_take(Holder::from_name(namespace)) else {
+    let Some(_permit) = FETCHES.try_take(QuotaKey::from_name(namespace)) else {
         return Err(status::overloaded("the leader is reading other calendars", 500).into());
     };
     let reading = calendar_fetch::read(&api.zones, &rules, (calendar.description, source), now);
@@ -118,10 +118,10 @@ fn visible_source(
 }
 
 pub(super) async fn delete(api: &CallerApi, mut call: DeleteCalendarRequest) -> Result<DeleteCalendarReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let command = Command::DeleteCalendar { namespace, name, generation: call.generation };
-    asked.propose(api, command).await?;
+    context.propose(api, command).await?;
     Ok(DeleteCalendarReply {})
 }
 

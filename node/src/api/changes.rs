@@ -46,18 +46,18 @@ pub(super) fn key_reused_error() -> ApiError {
 }
 
 pub(super) async fn dequeue(api: &CallerApi, mut call: DequeueRequest) -> Result<TaskReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    task_reply(&asked.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
+    task_reply(&context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
 }
 
 pub(super) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let params = from_wire::trigger_params(call.params);
     validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
-    if let Some(reply) = asked.reply_for_repeated_request(&api.replica.view(), Call::Trigger)? {
+    if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), Call::Trigger)? {
         return run_reply(&reply);
     }
     if check_params(api, &task, &params).await.is_err() {
@@ -65,7 +65,7 @@ pub(super) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result
         api.read_barrier().await?;
         check_params(api, &task, &params).await?;
     }
-    let mut reply = run_reply(&asked.propose(api, Command::Trigger { task, params }).await?)?;
+    let mut reply = run_reply(&context.propose(api, Command::Trigger { task, params }).await?)?;
     if let Some(status) = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop() {
         reply.warnings.extend(warnings::check_workers(&api.leadership, &status));
     }
@@ -86,22 +86,22 @@ async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String
 
 pub(super) async fn retry(api: &CallerApi, mut call: RetryRequest) -> Result<RunReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&asked.propose(api, Command::Retry { run }).await?)
+    run_reply(&context.propose(api, Command::Retry { run }).await?)
 }
 
 pub(super) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
     let resolution = from_wire::lost_run_outcome(call.resolution)?;
     tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
-    run_reply(&asked.propose(api, Command::Resolve { run, resolution }).await?)
+    run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
 }
 
 /// Sets the state's time back to leader time, which a majority's clocks confirm.
 pub(super) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) -> Result<ResetClockReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let Some(to) = api.leadership.term().and_then(|term| term.rewind_target()) else {
         return Err(Rejection::wrong_state(
             "the time of the state",
@@ -111,21 +111,21 @@ pub(super) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) ->
         .into());
     };
     tracing::warn!(%to, "state's time set back by an operator");
-    asked.propose(api, Command::ResetClock { to }).await?;
+    context.propose(api, Command::ResetClock { to }).await?;
     Ok(ResetClockReply { now_unix_ms: to.as_millis() })
 }
 
 pub(super) async fn cancel(api: &CallerApi, mut call: CancelRequest) -> Result<RunReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let run = from_wire::run_id(call.run)?;
-    run_reply(&asked.propose(api, Command::Cancel { run }).await?)
+    run_reply(&context.propose(api, Command::Cancel { run }).await?)
 }
 
 pub(super) async fn cancel_all(api: &CallerApi, mut call: CancelAllRequest) -> Result<CancelAllReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let only_backfills = call.backfills;
-    let Reply::Runs(runs) = asked.propose(api, Command::CancelAll { task, only_backfills }).await? else {
+    let Reply::Runs(runs) = context.propose(api, Command::CancelAll { task, only_backfills }).await? else {
         return Err(key_reused_error());
     };
     let runs = runs.into_iter().map(to_wire::run_id).collect();
@@ -133,34 +133,34 @@ pub(super) async fn cancel_all(api: &CallerApi, mut call: CancelAllRequest) -> R
 }
 
 pub(super) async fn pause(api: &CallerApi, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
     validate::validate_text("note", &call.note)?;
     let note = call.note;
-    let reply = asked.propose(api, Command::Pause { task, until, note }).await?;
+    let reply = context.propose(api, Command::Pause { task, until, note }).await?;
     Ok(complete_task_reply(api, task_reply(&reply)?).await)
 }
 
 pub(super) async fn shut_down_scheduler(api: &CallerApi, mut call: ShutdownRequest) -> Result<ShutdownReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     validate::validate_text("message", &call.message)?;
-    asked.propose(api, Command::Shutdown { message: call.message }).await?;
+    context.propose(api, Command::Shutdown { message: call.message }).await?;
     Ok(ShutdownReply {})
 }
 
 pub(super) async fn start_scheduler(api: &CallerApi, mut call: StartRequest) -> Result<StartReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
-    asked.propose(api, Command::Start).await?;
+    let context = api.take_request_key(&mut call)?;
+    context.propose(api, Command::Start).await?;
     Ok(StartReply {})
 }
 
 pub(super) async fn drain_worker(api: &CallerApi, mut call: DrainWorkerRequest) -> Result<DrainWorkerReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
     validate::validate_text("note", &call.note)?;
     let (worker, note) = (call.worker, call.note);
-    asked.propose(api, Command::DrainWorker { worker, note }).await?;
+    context.propose(api, Command::DrainWorker { worker, note }).await?;
     Ok(DrainWorkerReply {})
 }
 
@@ -168,9 +168,9 @@ pub(super) async fn undrain_worker(
     api: &CallerApi,
     mut call: UndrainWorkerRequest,
 ) -> Result<UndrainWorkerReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
-    asked.propose(api, Command::UndrainWorker { worker: call.worker }).await?;
+    context.propose(api, Command::UndrainWorker { worker: call.worker }).await?;
     Ok(UndrainWorkerReply {})
 }
 
@@ -178,32 +178,32 @@ pub(super) async fn forget_worker(
     api: &CallerApi,
     mut call: ForgetWorkerRequest,
 ) -> Result<ForgetWorkerReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     validate::validate_name("worker", &call.worker)?;
-    asked.propose(api, Command::ForgetWorker { worker: call.worker }).await?;
+    context.propose(api, Command::ForgetWorker { worker: call.worker }).await?;
     Ok(ForgetWorkerReply {})
 }
 
 /// Clears the spool in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues
 /// where the first one stopped.
 pub(super) async fn clear_spool(api: &CallerApi, mut call: ClearSpoolRequest) -> Result<ClearSpoolReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let upto = api.metadata().spool_tail;
-    Ok(ClearSpoolReply { removed: propose_in_steps(api, asked, Command::ClearSpool { upto }).await? })
+    Ok(ClearSpoolReply { removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await? })
 }
 
 /// Repeats a bounded command until nothing is left, and returns the sum of its counts. Only the first step has the request key.
 pub(super) async fn propose_in_steps(
     api: &ApiContext,
-    mut asked: RequestContext,
+    mut context: RequestContext,
     command: Command,
 ) -> Result<u64, ApiError> {
     let mut total = 0;
     loop {
-        let Reply::Count { count, more } = asked.propose(api, command.clone()).await? else {
+        let Reply::Count { count, more } = context.propose(api, command.clone()).await? else {
             return Err(key_reused_error());
         };
-        asked.key = None;
+        context.key = None;
         total += count;
         if !more {
             return Ok(total);
@@ -240,7 +240,7 @@ pub(super) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot,
 /// Computes and proposes a change. Retries if the task changed meanwhile. A repeated call computes nothing.
 pub(super) async fn propose_with_retry<T>(
     api: &CallerApi,
-    asked: &RequestContext,
+    context: &RequestContext,
     task: TaskRef,
     call: Call,
     pinned: bool,
@@ -248,7 +248,7 @@ pub(super) async fn propose_with_retry<T>(
     compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
 ) -> Result<T, ApiError> {
     for _ in 0..TRIES_ON_CONFLICT_MAX {
-        if let Some(reply) = asked.reply_for_repeated_request(&api.replica.view(), call)? {
+        if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), call)? {
             return on_wire(&reply);
         }
         let seen = load_task(api, &task)?;
@@ -256,7 +256,7 @@ pub(super) async fn propose_with_retry<T>(
         let (compute, zones) = (compute.clone(), api.zones.clone());
         let work = move || compute(&zones, seen, now);
         let command = api.compute(work).await??;
-        match asked.propose(api, command).await {
+        match context.propose(api, command).await {
             Err(ProposeError::Reject(Rejection::Conflict { .. })) if !pinned => {}
             result => return on_wire(&result?),
         }
@@ -265,13 +265,13 @@ pub(super) async fn propose_with_retry<T>(
 }
 
 pub(super) async fn reschedule_task(api: &CallerApi, mut call: MoveRequest) -> Result<TaskReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let start =
         call.start.ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
     let (late_ok, pinned) = (call.late_ok, call.generation);
     let reply =
-        propose_with_retry(api, &asked, task, Call::Move, pinned.is_some(), task_reply, move |zones, seen, now| {
+        propose_with_retry(api, &context, task, Call::Move, pinned.is_some(), task_reply, move |zones, seen, now| {
             let at = match start {
                 move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
                 move_request::Start::InMs(ms) => {
@@ -325,9 +325,9 @@ fn build_move_command(
 }
 
 pub(super) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
-    let reply = propose_with_retry(api, &asked, task, Call::Resume, false, task_reply, |zones, seen, now| {
+    let reply = propose_with_retry(api, &context, task, Call::Resume, false, task_reply, |zones, seen, now| {
         let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
             Ok(recurrence) => {
                 let mut due = Occurrences::new(&recurrence, &seen.calendars);
@@ -348,7 +348,7 @@ pub(super) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<T
 
 pub(super) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Result<BackfillReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let from = from_wire::instant("from", call.from_unix_ms)?;
     let to = from_wire::instant("to", call.to_unix_ms)?;
@@ -365,14 +365,14 @@ pub(super) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Resu
         })
     };
     if !call.dry_run {
-        return propose_with_retry(api, &asked, task, Call::Backfill, false, on_wire, compute).await;
+        return propose_with_retry(api, &context, task, Call::Backfill, false, on_wire, compute).await;
     }
     api.read_barrier().await?;
     let now = api.leader_time().await?;
     let seen = load_task(api, &task)?;
     let (view, zones) = (api.replica.view(), api.zones.clone());
     let work = move || -> Result<Reply, ApiError> {
-        let item = asked.to_proposal_item(compute(&zones, seen, now)?);
+        let item = context.to_proposal_item(compute(&zones, seen, now)?);
         apply_to_staged_tables(&mut StagedView::new(&view), now, vec![item])
     };
     let mut reply = on_wire(&api.compute(work).await??)?;

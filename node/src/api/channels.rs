@@ -18,7 +18,7 @@ use sched_proto::v1;
 pub(super) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Result<v1::Channel, ApiError> {
     // The hash of a request is stored, and would help to guess the address.
     let address = std::mem::take(&mut call.address);
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     api.caller.access.check_call(Call::SetChannel, None)?;
     let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
     let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
@@ -31,7 +31,7 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Res
         version,
         address,
     };
-    secrets::store(api, asked, Call::SetChannel, &new, change).await?;
+    secrets::store(api, context, Call::SetChannel, &new, change).await?;
     let view = api.replica.view();
     Ok(to_wire(&view, find(&view, &new.name)?))
 }
@@ -49,10 +49,10 @@ pub(super) async fn delete(
     api: &CallerApi,
     mut call: v1::DeleteChannelRequest,
 ) -> Result<v1::DeleteChannelReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     check_name(&call.name).map_err(|problem| Rejection::invalid("name", problem))?;
     let delete = AccessChange::DeleteChannel { name: call.name };
-    asked.propose(api, Command::Access(Box::new(delete))).await?;
+    context.propose(api, Command::Access(Box::new(delete))).await?;
     Ok(v1::DeleteChannelReply {})
 }
 

@@ -54,8 +54,8 @@ pub(super) async fn check_cluster(
     let mut findings = Findings::default();
     if let Some(mut leader) = remote_leader_client(api, metadata) {
         let request = forwarded_request(api, metadata, call);
-        let asked = timeout(LEADER_TIMEOUT, leader.check(request)).await;
-        if let Ok(Ok(reply)) = asked {
+        let outcome = timeout(LEADER_TIMEOUT, leader.check(request)).await;
+        if let Ok(Ok(reply)) = outcome {
             let reply = reply.into_inner();
             // This node knows more about itself than the leader does.
             let own = health::examine_member(&health_snapshot::this_node(api));

@@ -33,15 +33,15 @@ use sched_proto::v1::{
 const INDEX_READS_PER_ROUND_MAX: usize = 4096;
 
 pub(super) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task.clone())?;
     if call.generation == 0 {
         let problem = "is missing; expected the generation of the definition that you read";
         return Err(Rejection::invalid("generation", problem).into());
     }
     let basis = UpdateContext::read(api, call.spec.as_ref())?;
-    let by = asked.clone();
-    let reply = propose_with_retry(api, &asked, task, Call::Update, true, task_reply, move |zones, seen, now| {
+    let by = context.clone();
+    let reply = propose_with_retry(api, &context, task, Call::Update, true, task_reply, move |zones, seen, now| {
         basis.build_update_command(zones, seen, &call, &by, now)
     })
     .await?;
@@ -82,7 +82,7 @@ impl UpdateContext {
         zones: &SystemZones,
         seen: TaskSnapshot,
         call: &UpdateRequest,
-        asked: &RequestContext,
+        context: &RequestContext,
         now: Timestamp,
     ) -> Result<Command, Rejection> {
         let stored = &seen.task.spec;
@@ -91,7 +91,7 @@ impl UpdateContext {
             // Keep the seed, so that a renamed task keeps its times.
             jitter.seed = match stored.bounds.jitter {
                 Some(before) => before.seed,
-                None => jitter_seed(spec.name.as_deref(), asked),
+                None => jitter_seed(spec.name.as_deref(), context),
             };
         }
         if spec == *stored {
@@ -179,7 +179,7 @@ pub(super) async fn delete_history(
     api: &CallerApi,
     mut call: DeleteHistoryRequest,
 ) -> Result<DeleteHistoryReply, ApiError> {
-    let mut asked = api.take_request_key(&mut call)?;
+    let mut context = api.take_request_key(&mut call)?;
     let task = from_wire::task_ref(call.task)?;
     let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
     let outcomes = outcomes_for_state(call.state)?;
@@ -194,10 +194,10 @@ pub(super) async fn delete_history(
         let (runs, kept) = offload(move || scan.next_batch(&view).map(|runs| (runs, scan))).await?.or_stop();
         scan = kept;
         let is_last = scan.outcomes.is_empty();
-        if !runs.is_empty() || asked.key.is_some() {
+        if !runs.is_empty() || context.key.is_some() {
             let command = Command::DeleteHistory { task: TaskRef::Id(id), runs, lines_before: lines_before.take() };
-            let done = asked.propose(api, command).await;
-            asked.key = None;
+            let done = context.propose(api, command).await;
+            context.key = None;
             match done? {
                 Reply::History { runs, lines } => {
                     reply.runs += runs;
@@ -275,10 +275,10 @@ pub(super) async fn get_config(api: &CallerApi, _: GetConfigRequest) -> Result<C
 }
 
 pub(super) async fn set_config(api: &CallerApi, mut call: SetConfigRequest) -> Result<ConfigReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
     let command = Command::Configure { set: Box::new(set), unset };
-    let done = asked.propose(api, command).await;
+    let done = context.propose(api, command).await;
     let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
     for param in &call.set {
         tracing::info!(setting = param.key, value = param.value, "setting changed");

@@ -4,7 +4,7 @@ use super::CallerApi;
 use super::reads::find_run;
 use crate::leader::OutputError;
 use crate::shared::StopOnFault;
-use crate::shares::Place;
+use crate::shares::Permit;
 use crate::{state, status};
 use bytes::Bytes;
 use futures::Stream;
@@ -44,7 +44,7 @@ type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 pub(super) async fn stream_attempt_output(
     api: CallerApi,
     call: LogsRequest,
-    permit: Place,
+    permit: Permit,
 ) -> Result<impl Stream<Item = Result<LogsChunk, Status>>, Status> {
     let id = from_wire::run_id(call.run).map_err(|e| status::from_reject(&e))?;
     if let Some(tail) = call.tail.filter(|tail| *tail > TAIL_BYTES_MAX) {

@@ -32,13 +32,13 @@ impl Maintenance for Handlers {
         caller.authorize(&self.api.replica.view(), Call::Backup)?;
         tracing::info!(by = caller.access.name, "backup");
         let call = forwarded_request(&self.api, &metadata, call);
-        let pieces =
+        let chunks =
             backup::open_backup_stream(&self.api.shared, caller.clone(), call, is_forwarded(&metadata)).await?;
-        let pieces = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, pieces);
-        Ok(Response::new(Box::pin(pieces.map(move |piece| {
+        let chunks = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, chunks);
+        Ok(Response::new(Box::pin(chunks.map(move |chunk| {
             // Held until the last piece is sent.
             let _ = (&permit, &only);
-            piece
+            chunk
         }))))
     }
 
@@ -50,7 +50,7 @@ impl Maintenance for Handlers {
 
 /// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
 async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let Some(term) = api.leadership.term() else {
         return Err(ProposeError::NotLeader { leader: None }.into());
     };
@@ -70,6 +70,6 @@ async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Resul
     if level <= current {
         return Ok(already);
     }
-    asked.propose(api, Command::Upgrade { level, now: true }).await?;
+    context.propose(api, Command::Upgrade { level, now: true }).await?;
     Ok(UpgradeReply { level, raised: true })
 }

@@ -172,8 +172,8 @@ fn replica_state(view: &impl View) -> ReplicaState {
 pub(super) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
     if let Some(mut leader) = remote_leader_client(api, metadata) {
         let request = forwarded_request(api, metadata, NodesRequest {});
-        let asked = timeout(ANSWER_TIMEOUT, leader.nodes(request)).await;
-        if let Ok(Ok(reply)) = asked {
+        let outcome = timeout(ANSWER_TIMEOUT, leader.nodes(request)).await;
+        if let Ok(Ok(reply)) = outcome {
             return reply.into_inner();
         }
     }

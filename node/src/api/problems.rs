@@ -115,7 +115,7 @@ pub(super) async fn dismiss(
     api: &CallerApi,
     mut call: v1::DismissProblemRequest,
 ) -> Result<v1::DismissProblemReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let namespace = namespace_or_default(call.namespace);
     validate::validate_name("namespace", &namespace)?;
     validate::validate_text("problem", &call.id)?;
@@ -126,6 +126,6 @@ pub(super) async fn dismiss(
             format!("{given:?} is not an id that `schedcli status` shows, such as failing:12"),
         )
     })?;
-    asked.propose(api, Command::DismissProblem(id)).await?;
+    context.propose(api, Command::DismissProblem(id)).await?;
     Ok(v1::DismissProblemReply {})
 }

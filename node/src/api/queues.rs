@@ -100,13 +100,13 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
 
 /// Answers `SettleQueue`. Only the first step has the request key.
 pub(super) async fn settle(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let namespace = namespace_or_default(call.namespace);
     validate::validate_name("namespace", &namespace)?;
     validate::validate_name("queue", &call.queue)?;
     let until = api.leader_time().await?;
     let command = Command::SettleQueue { namespace, queue: call.queue, retry: call.retry, until };
-    Ok(SettleQueueReply { jobs: propose_in_steps(api, asked, command).await? })
+    Ok(SettleQueueReply { jobs: propose_in_steps(api, context, command).await? })
 }
 
 #[cfg(test)]

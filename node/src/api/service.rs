@@ -6,7 +6,7 @@ use super::{
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
 use crate::leader::{polls, serve_stream};
-use crate::shares::{Holder, Place, Pool};
+use crate::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 use futures::stream::BoxStream;
 use sched_core::call::Call;
@@ -37,8 +37,8 @@ impl Handlers {
     }
 
     /// Admits a call that lasts as long as the caller wants. Each token has a share.
-    pub(super) fn admit_long_call(&self) -> Result<Place, Status> {
-        self.long.try_take(Holder(origin::current().0)).ok_or_else(|| {
+    pub(super) fn admit_long_call(&self) -> Result<Permit, Status> {
+        self.long.try_take(QuotaKey(origin::current().0)).ok_or_else(|| {
             self.api.counters.overloaded.add(1);
             status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
         })

@@ -259,15 +259,15 @@ impl<V: View> SubmitContext<V> {
     ) -> Result<CommandWithOrigin, Rejection> {
         // The wish for advice is no part of the content, so a request key can be repeated through another front end.
         request.advise = false;
-        let asked = RequestContext::from_request(&self.caller, &mut request)?;
-        Ok(asked.to_proposal_item(self.build_submit_command(calendars, &asked, request)?))
+        let context = RequestContext::from_request(&self.caller, &mut request)?;
+        Ok(context.to_proposal_item(self.build_submit_command(calendars, &context, request)?))
     }
 
     /// Converts a request into a command: validates it, resolves relative times, and computes the first run time.
     pub(super) fn build_submit_command(
         &self,
         calendars: &mut CalendarCache,
-        asked: &RequestContext,
+        context: &RequestContext,
         request: SubmitRequest,
     ) -> Result<Command, Rejection> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
@@ -277,7 +277,7 @@ impl<V: View> SubmitContext<V> {
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
         check_task(&rules, &spec, &policy)?;
         if let Some(jitter) = &mut spec.bounds.jitter {
-            jitter.seed = jitter_seed(spec.name.as_deref(), asked);
+            jitter.seed = jitter_seed(spec.name.as_deref(), context);
         }
         let recurrence = compile_schedule(&spec, &*self.zones)?;
         // `Now` stays as it is: such a task becomes ready in the log entry that accepts it.
@@ -293,8 +293,8 @@ impl<V: View> SubmitContext<V> {
 }
 
 /// Returns the seed of a task's jitter: from its name, so that a task submitted again keeps its times, otherwise from the request key.
-pub(super) fn jitter_seed(name: Option<&str>, asked: &RequestContext) -> u64 {
-    let bytes = match (name, &asked.key) {
+pub(super) fn jitter_seed(name: Option<&str>, context: &RequestContext) -> u64 {
+    let bytes = match (name, &context.key) {
         (Some(name), _) => name.as_bytes().to_vec(),
         (None, Some(RequestKey::Client { nonce, .. })) => nonce.to_be_bytes().to_vec(),
         (None, Some(RequestKey::Caller { key, .. })) => key.as_bytes().to_vec(),

@@ -7,7 +7,7 @@ use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_to_w
 use super::{CallerApi, task_filter};
 use crate::events::{Change, EventId};
 use crate::shared::StopOnFault;
-use crate::shares::Place;
+use crate::shares::Permit;
 use crate::status::ApiError;
 use crate::{state, status};
 use futures::{Stream, StreamExt, stream};
@@ -47,14 +47,14 @@ struct Watcher {
     place: EventId,
     /// Nothing was sent yet.
     is_first: bool,
-    _permit: Place,
+    _permit: Permit,
 }
 
 /// Returns the events after the one that the caller has. `permit` is held until the stream ends.
 pub(super) async fn stream_events(
     api: CallerApi,
     call: WatchRequest,
-    permit: Place,
+    permit: Permit,
 ) -> Result<impl Stream<Item = Result<WatchEvent, Status>>, ApiError> {
     let place = match call.after.as_str() {
         "" => None,

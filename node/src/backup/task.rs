@@ -98,10 +98,10 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
     let now = shared.metadata().now;
     let name = store.backup_name(now.as_millis());
     let caller = internal_caller(shared)?;
-    let pieces = open_backup_stream(shared, caller, internal_request(shared, request), false)
+    let chunks = open_backup_stream(shared, caller, internal_request(shared, request), false)
         .await
         .map_err(|status| status.message().to_owned())?;
-    let end = upload_backup(&store, &name, pieces).await?;
+    let end = upload_backup(&store, &name, chunks).await?;
     let gone = store.prune(&name, order.keep.unwrap_or(KEEP_DEFAULT).max(1)).await?;
     let mut text = format!("{}/{name}: {} bytes\n", order.backup.trim_end_matches('/'), end.bytes);
     for name in gone {
@@ -122,15 +122,15 @@ async fn read_passphrase(file: Option<&Path>) -> Result<Vec<u8>, String> {
     }
 }
 
-async fn upload_backup(store: &Store, name: &str, mut pieces: ChunkStream) -> Result<BackupEnd, BoxError> {
+async fn upload_backup(store: &Store, name: &str, mut chunks: ChunkStream) -> Result<BackupEnd, BoxError> {
     let mut upload = store.begin_upload(name).await?;
     let copied = async {
-        while let Some(piece) = pieces.next().await {
-            let piece = piece.map_err(|status| status.message().to_owned())?;
-            if let Some(end) = piece.end {
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(|status| status.message().to_owned())?;
+            if let Some(end) = chunk.end {
                 return Ok(end);
             }
-            upload.write(piece.data).await?;
+            upload.write(chunk.data).await?;
         }
         Err("the copy of the state ended early".into())
     };

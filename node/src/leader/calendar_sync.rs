@@ -8,7 +8,7 @@
 
 use super::{LeaderTerm, propose_one};
 use crate::shared::StopOnFault;
-use crate::shares::{Holder, Shares};
+use crate::shares::{QuotaKey, Shares};
 use crate::{calendar_fetch, state};
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
@@ -43,7 +43,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
         loop {
             let due = next_due_calendar(&term.replica.view(), &turns).or_stop();
             let Some(due) = due else { break };
-            let _place = turns.take(Holder::from_name(&due.namespace));
+            let _permit = turns.take(QuotaKey::from_name(&due.namespace));
             let (source, description) = (due.source.clone(), due.calendar.spec.description.clone());
             let found = calendar_fetch::read(&term.zones, &due.rules, (description, source), due.now);
             let found = on_behalf_of(&due.namespace, found).await;
@@ -73,7 +73,8 @@ fn next_due_calendar(view: &impl View, turns: &Shares) -> Result<Option<DueCalen
     // The time of the state, which `apply` compares with: it stands still while the clocks are not confirmed.
     let now = meta.now;
     let due = state::calendar_sources(view)?.into_iter().filter(|(.., status)| status.is_due(now));
-    let first = due.min_by_key(|(namespace, _, status)| (turns.standing(Holder::from_name(namespace)), status.next_at));
+    let first =
+        due.min_by_key(|(namespace, _, status)| (turns.standing(QuotaKey::from_name(namespace)), status.next_at));
     let Some((namespace, name, _)) = first else {
         return Ok(None);
     };

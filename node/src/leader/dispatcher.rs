@@ -13,7 +13,7 @@ use super::registry::Slots;
 use super::reports::{self, Report, ReportKind};
 use super::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
 use crate::shared::{SharedNodeState, StopOnFault};
-use crate::shares::Holder;
+use crate::shares::QuotaKey;
 use crate::state;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
@@ -175,7 +175,7 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
         LeaderHint::RunReady(place) => list.add(*place),
         LeaderHint::WakeDispatcher => list.start_full_scan(),
         LeaderHint::StartAttempt { run, token, session, namespace } => {
-            slots.hold_attempt(*session, *run, *token, Holder(*namespace));
+            slots.hold_attempt(*session, *run, *token, QuotaKey(*namespace));
             list.mark_assigned(*run);
         }
         LeaderHint::AttemptEnded { run, token, session } => slots.release(*session, *run, Some(*token)),

@@ -1,6 +1,6 @@
 //! The leader's side of a worker connection: sends messages, and receives output that was asked for.
 
-use crate::shares::{Holder, Pool};
+use crate::shares::{Pool, QuotaKey};
 use parking_lot::Mutex;
 use sched_proto::worker::{OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;
@@ -86,8 +86,8 @@ impl Link {
         namespace: &str,
         mut request: OutputRequest,
     ) -> Result<OutputChunk, OutputError> {
-        let place = self.waiting_outputs.try_take(Holder::from_name(namespace));
-        if place.is_none() && request.wait_ms > 0 {
+        let permit = self.waiting_outputs.try_take(QuotaKey::from_name(namespace));
+        if permit.is_none() && request.wait_ms > 0 {
             request.wait_ms = 0;
             tokio::time::sleep(OUTPUT_POLL_INTERVAL).await;
         }

@@ -11,7 +11,7 @@ use super::outbox::{InFlight, Outbox, OutboxLimits, Route};
 use super::{LeaderTerm, health_snapshot};
 use crate::health::{self, Finding};
 use crate::shared::{SharedNodeState, StopOnFault};
-use crate::shares::{Holder, Place, Shares};
+use crate::shares::{Permit, QuotaKey, Shares};
 use sched_core::text::format_error_chain;
 use sched_core::{LeaderHint, StorageFault};
 use sched_worker::executors::{egress_client, on_behalf_of};
@@ -68,7 +68,7 @@ async fn unhealthy_reason(term: &LeaderTerm) -> Option<String> {
 
 async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
     let (mut outbox, mut addresses, mut in_flight) =
-        (Outbox::new(LIMITS), Shares::default(), JoinSet::<(InFlight, Place)>::new());
+        (Outbox::new(LIMITS), Shares::default(), JoinSet::<(InFlight, Permit)>::new());
     loop {
         let has_changed = tokio::select! {
             batch = effects.recv() => match batch {
@@ -92,12 +92,12 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
             continue;
         }
         // Signals to one address go one after the other, because an end before its start would count as a new start.
-        while let Some(((address, signal), places)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
-            let (shared, places) = (term.shared.clone(), (places, addresses.take(address)));
+        while let Some(((address, signal), permits)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
+            let (shared, permits) = (term.shared.clone(), (permits, addresses.take(address)));
             in_flight.spawn(async move {
                 send_with_retry(&shared, &signal).await;
                 // This loop drops them. An address that became free during its search could let a later signal pass an earlier one.
-                places
+                permits
             });
         }
     }
@@ -107,7 +107,7 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
 fn enqueue_pings(
     shared: &SharedNodeState,
     batch: &[LeaderHint],
-    outbox: &mut Outbox<(Holder, MonitorPing)>,
+    outbox: &mut Outbox<(QuotaKey, MonitorPing)>,
 ) -> Result<bool, StorageFault> {
     let mut view = None;
     for effect in batch {
@@ -119,7 +119,7 @@ fn enqueue_pings(
             continue;
         };
         let route = Route::new(&signal.namespace, &signal.url);
-        if let Some((_, dropped)) = outbox.push(route, (Holder::from_name(&signal.url), signal)) {
+        if let Some((_, dropped)) = outbox.push(route, (QuotaKey::from_name(&signal.url), signal)) {
             shared.counters.heartbeats_failed.add(1);
             let (run, event) = (dropped.subject, dropped.event);
             tracing::warn!(run, event, "heartbeat dropped, because too many are waiting");

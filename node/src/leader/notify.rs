@@ -19,9 +19,9 @@ pub(crate) use sender::check_relay;
 use super::outbox::{Outbox, OutboxLimits, Route};
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
-use crate::shares::Holder;
+use crate::shares::QuotaKey;
 use crate::state;
-use lanes::{Batch, Lanes, Way};
+use lanes::{Batch, Destination, Lanes};
 use message::Message;
 use sched_core::channel::{ADDRESS_NAMESPACE, Channel, Format};
 use sched_core::command::{Command, CommandWithOrigin};
@@ -80,33 +80,35 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
             finished.drain(..).for_each(|lane| lanes.finish(lane));
         }
         let (now, deleted_later) = (Instant::now(), done.len());
-        for (way, number) in read_work(&term.replica.view(), &mut next, now >= repeat_at).or_stop() {
-            done.extend(lanes.push(way, number, now));
+        for (destination, number) in read_work(&term.replica.view(), &mut next, now >= repeat_at).or_stop() {
+            done.extend(lanes.push(destination, number, now));
         }
         if now >= repeat_at {
             repeat_at = now + REPEAT_INTERVAL;
         }
-        for dropped in
-            again.drain(..).chain(lanes.take_due(now)).filter_map(|batch: Batch| outbox.push(batch.way.route, batch))
+        for dropped in again
+            .drain(..)
+            .chain(lanes.take_due(now))
+            .filter_map(|batch: Batch| outbox.push(batch.destination.route, batch))
         {
-            finished.push(dropped.way.lane);
+            finished.push(dropped.destination.lane);
             done.extend(dropped.numbers);
         }
         term.counters.notices_dropped.add((done.len() - deleted_later) as u64);
         pauses.retain(|_, end| *end + PROBLEMS_HEAD_START > now);
         let due_at = |batch: &Batch| {
-            let allowed_at = match pauses.get(&batch.way.to.to_string()) {
-                Some(end) if batch.way.is_end => *end + PROBLEMS_HEAD_START,
+            let allowed_at = match pauses.get(&batch.destination.to.to_string()) {
+                Some(end) if batch.destination.is_end => *end + PROBLEMS_HEAD_START,
                 Some(end) => *end,
                 None => now,
             };
             batch.not_before.max(allowed_at)
         };
-        while let Some((mut batch, places)) = outbox.take(|batch| due_at(batch) <= now) {
+        while let Some((mut batch, permits)) = outbox.take(|batch| due_at(batch) <= now) {
             let (shared, sender) = (term.shared.clone(), sender.clone());
             in_flight.spawn(async move {
                 let is_done = deliver(&shared, &sender, &mut batch).await;
-                drop(places);
+                drop(permits);
                 (batch, is_done)
             });
         }
@@ -123,11 +125,11 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
         for ended in ended.into_iter().chain(std::iter::from_fn(|| in_flight.try_join_next())) {
             match ended {
                 Ok((batch, true)) => {
-                    finished.push(batch.way.lane);
+                    finished.push(batch.destination.lane);
                     done.extend(batch.numbers);
                 }
                 Ok((batch, false)) => {
-                    pauses.extend(batch.pauses_receiver.then(|| (batch.way.to.to_string(), batch.not_before)));
+                    pauses.extend(batch.pauses_receiver.then(|| (batch.destination.to.to_string(), batch.not_before)));
                     again.push(batch);
                 }
                 // A bug. The other lanes continue, and the next leader sends this message again.
@@ -139,7 +141,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
 
 /// Reads the notifications from the number `next` on, and advances it. A repetition for Alertmanager has no number. There is no work before
 /// a restored cluster is started.
-fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Way, Option<u64>)>, StorageFault> {
+fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Destination, Option<u64>)>, StorageFault> {
     let (meta, mut work) = (state::read_counters_and_flags(view)?, Vec::new());
     if meta.restored_from.is_some() {
         return Ok(work);
@@ -151,30 +153,30 @@ fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Way
             let notice: Notification = decode_record(Table::Notices, &key, &value)?;
             let number = keys::Notice::parts(&key)?;
             let ended_task = notice.report.task.filter(|_| matches!(notice.event, Event::End { .. }));
-            work.push((find_way(view, notice.to, notice.namespace, ended_task)?, Some(number)));
+            work.push((find_destination(view, notice.to, notice.namespace, ended_task)?, Some(number)));
             *next = number + 1;
         }
     }
     if repeats {
         for channel in Channel::read_all(view)?.into_iter().filter(|channel| channel.format == Format::Alertmanager) {
-            work.push((find_way(view, NotifyTarget::Channel(channel.name), String::new(), None)?, None));
+            work.push((find_destination(view, NotifyTarget::Channel(channel.name), String::new(), None)?, None));
         }
     }
     Ok(work)
 }
 
 /// Decides which notifications keep their order and share messages. `ended_task` is set for the end of a run.
-fn find_way(
+fn find_destination(
     view: &impl View,
     to: NotifyTarget,
     namespace: String,
     ended_task: Option<TaskId>,
-) -> Result<Way, StorageFault> {
+) -> Result<Destination, StorageFault> {
     let found = match &to {
         NotifyTarget::Channel(name) => Channel::read(view, name)?.map(|channel| (channel.format, channel.destination)),
         NotifyTarget::Address(address) => Endpoint::parse_own(address).ok().map(|to| (to.format, to.destination())),
     };
-    let (format, destination) = found.unwrap_or((Format::Webhook, String::new()));
+    let (format, origin) = found.unwrap_or((Format::Webhook, String::new()));
     let is_alarm = namespace.is_empty();
     let (scope, sender) = match (ended_task, format) {
         (Some(task), _) => (format!("task {task}"), namespace.as_str()),
@@ -186,9 +188,9 @@ fn find_way(
         }
         _ => (format!("namespace {namespace}"), namespace.as_str()),
     };
-    Ok(Way {
-        lane: Holder::from_name(&format!("{to} {scope}")),
-        route: Route::new(sender, &destination),
+    Ok(Destination {
+        lane: QuotaKey::from_name(&format!("{to} {scope}")),
+        route: Route::new(sender, &origin),
         gathers: !is_alarm,
         is_end: ended_task.is_some(),
         is_split: false,
@@ -200,8 +202,8 @@ fn find_way(
 
 /// Makes one attempt. Returns whether the batch is done, or else sets the time of the next attempt.
 async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> bool {
-    let (node, way, numbers) = (shared.clone(), batch.way.clone(), batch.numbers.clone());
-    let composed = offload(move || compose(&node, &way, &numbers)).await;
+    let (node, destination, numbers) = (shared.clone(), batch.destination.clone(), batch.numbers.clone());
+    let composed = offload(move || compose(&node, &destination, &numbers)).await;
     // A panic is logged.
     let Ok(Some((composed, newest))) = composed else {
         return true;
@@ -212,16 +214,16 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     let outcome = match composed {
         Ok((endpoint, messages)) => {
             // The address of a channel is the cluster's.
-            let namespace = batch.way.to.channel().map_or(batch.way.namespace.as_str(), |_| "");
+            let namespace = batch.destination.to.channel().map_or(batch.destination.namespace.as_str(), |_| "");
             on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
         }
         // A new leader may still lack the key for the address of a channel.
-        Err(problem) if batch.way.to.channel().is_some() => SendOutcome::Later(Answer::new(problem)),
+        Err(problem) if batch.destination.to.channel().is_some() => SendOutcome::Later(Answer::new(problem)),
         Err(problem) => SendOutcome::Refused(Answer::new(problem)),
     };
     batch.tries += 1;
     let (count, tries) = (batch.numbers.len() as u64, batch.tries);
-    let receiver = describe_receiver(&batch.way.to);
+    let receiver = describe_receiver(&batch.destination.to);
     let (is_done, failure) = match outcome {
         SendOutcome::Taken(_) => {
             shared.counters.notices_sent.add(count);
@@ -229,7 +231,7 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
         }
         // One namespace can make a message too large, or trip a filter. It must not take the notifications of the others with it.
         SendOutcome::Refused(_) if has_shared => {
-            batch.way.is_split = true;
+            batch.destination.is_split = true;
             return false;
         }
         SendOutcome::Later(problem) if shared.clock.now().millis_since(newest) < NOTICE_AGE_MS_MAX => {
@@ -247,8 +249,8 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
             (true, Some(problem))
         }
     };
-    let calm_ms = if batch.way.is_end { CALM_MS } else { 0 };
-    record_receiver(shared, (&batch.way.namespace, &batch.way.to), failure, calm_ms).await;
+    let calm_ms = if batch.destination.is_end { CALM_MS } else { 0 };
+    record_receiver(shared, (&batch.destination.namespace, &batch.destination.to), failure, calm_ms).await;
     is_done
 }
 
@@ -256,9 +258,9 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
 type Composed = Result<(Endpoint, Vec<Message>), String>;
 
 /// Reads a batch, and the time of its newest notification. Returns `None` if there is nothing to send.
-fn compose(shared: &SharedNodeState, way: &Way, numbers: &[u64]) -> Option<(Composed, Timestamp)> {
+fn compose(shared: &SharedNodeState, destination: &Destination, numbers: &[u64]) -> Option<(Composed, Timestamp)> {
     let (view, now) = (shared.replica.view(), shared.clock.now());
-    let format = match way.to.channel() {
+    let format = match destination.to.channel() {
         // A deleted channel gets nothing more.
         Some(name) => Channel::read(&view, name).or_stop()?.format,
         None => Format::Webhook,
@@ -273,14 +275,14 @@ fn compose(shared: &SharedNodeState, way: &Way, numbers: &[u64]) -> Option<(Comp
         ));
     }
     if format == Format::Alertmanager {
-        notices = read_alert_state(&view, &way.to, notices, now).or_stop();
+        notices = read_alert_state(&view, &destination.to, notices, now).or_stop();
     }
     notices.first()?;
-    if way.is_split {
+    if destination.is_split {
         notices.sort_by(|one, other| one.namespace.cmp(&other.namespace));
     }
-    let composed = Endpoint::resolve(shared, &view, &way.namespace, &way.to).map(|endpoint| {
-        let groups = notices.chunk_by(|one, other| !way.is_split || one.namespace == other.namespace);
+    let composed = Endpoint::resolve(shared, &view, &destination.namespace, &destination.to).map(|endpoint| {
+        let groups = notices.chunk_by(|one, other| !destination.is_split || one.namespace == other.namespace);
         let items_max = formats::items_max(endpoint.format);
         let parts = groups.flat_map(|group| group.chunks(items_max));
         (endpoint, parts.map(|part| Message::new(shared, &view, part.to_vec())).collect())

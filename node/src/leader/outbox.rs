@@ -3,7 +3,7 @@
 //! Each namespace has a [share](crate::shares) of those that wait and of those in flight. Alarms come first, and need no share. A host that
 //! hangs delays only the requests of the same namespace to that host.
 
-use crate::shares::{Holder, Place, Shares};
+use crate::shares::{Permit, QuotaKey, Shares};
 use reqwest::Url;
 use std::collections::{BTreeMap, VecDeque};
 
@@ -19,9 +19,9 @@ pub(super) struct OutboxLimits {
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Route {
     /// Absent for an alarm.
-    namespace: Option<Holder>,
+    namespace: Option<QuotaKey>,
     /// Host and port, for this namespace: many namespaces use the same chat service.
-    host: Holder,
+    host: QuotaKey,
 }
 
 impl Route {
@@ -29,22 +29,22 @@ impl Route {
     pub(super) fn new(namespace: &str, url: &str) -> Self {
         let origin = Url::parse(url).map(|url| url.origin().ascii_serialization());
         Self {
-            namespace: (!namespace.is_empty()).then(|| Holder::from_name(namespace)),
-            host: Holder::from_name(&format!("{namespace} {}", origin.unwrap_or_default())),
+            namespace: (!namespace.is_empty()).then(|| QuotaKey::from_name(namespace)),
+            host: QuotaKey::from_name(&format!("{namespace} {}", origin.unwrap_or_default())),
         }
     }
 }
 
 /// The places of a request in flight.
-pub(super) type InFlight = (Place, Option<Place>);
+pub(super) type InFlight = (Permit, Option<Permit>);
 
 /// The waiting requests of a namespace with their hosts, oldest first.
-type Line<T> = VecDeque<(Holder, T, Option<Place>)>;
+type Line<T> = VecDeque<(QuotaKey, T, Option<Permit>)>;
 
 /// Waiting requests, and the counts of those in flight.
 pub(super) struct Outbox<T> {
     limits: OutboxLimits,
-    lines: BTreeMap<Option<Holder>, Line<T>>,
+    lines: BTreeMap<Option<QuotaKey>, Line<T>>,
     waiting: Shares,
     in_flight: Shares,
     hosts: Shares,
@@ -69,15 +69,15 @@ impl<T> Outbox<T> {
             None => line.len() < self.limits.waiting,
         };
         let dropped = if has_room { None } else { line.pop_front() };
-        let place = route.namespace.map(|namespace| self.waiting.take(namespace));
-        line.push_back((route.host, request, place));
+        let permit = route.namespace.map(|namespace| self.waiting.take(namespace));
+        line.push_back((route.host, request, permit));
         dropped.map(|(_, request, _)| request)
     }
 
     /// Takes the next request that is due and has a place. It is in flight until the caller drops its places.
     pub(super) fn take(&mut self, is_due: impl Fn(&T) -> bool) -> Option<(T, InFlight)> {
-        let first_due = |namespace: &Option<Holder>| {
-            let (index, _) = self.with_place(*namespace).find(|(_, request)| is_due(request))?;
+        let first_due = |namespace: &Option<QuotaKey>| {
+            let (index, _) = self.sendable_in(*namespace).find(|(_, request)| is_due(request))?;
             let standing = namespace.map(|namespace| self.in_flight.standing(namespace));
             Some((standing, *namespace, index))
         };
@@ -87,18 +87,18 @@ impl<T> Outbox<T> {
         if line.is_empty() {
             self.lines.remove(&namespace);
         }
-        let place = namespace.map(|namespace| self.in_flight.take(namespace));
-        Some((request, (self.hosts.take(host), place)))
+        let permit = namespace.map(|namespace| self.in_flight.take(namespace));
+        Some((request, (self.hosts.take(host), permit)))
     }
 
     /// Returns the requests that would get a place if they were due.
     pub(super) fn sendable(&self) -> impl Iterator<Item = &T> {
-        let found = self.lines.keys().flat_map(|namespace| self.with_place(*namespace));
+        let found = self.lines.keys().flat_map(|namespace| self.sendable_in(*namespace));
         found.map(|(_, request)| request)
     }
 
     /// Returns those of one namespace, with their positions in its line.
-    fn with_place(&self, namespace: Option<Holder>) -> impl Iterator<Item = (usize, &T)> {
+    fn sendable_in(&self, namespace: Option<QuotaKey>) -> impl Iterator<Item = (usize, &T)> {
         let has_room = namespace.is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
         let line = self.lines.get(&namespace).filter(|_| has_room);
         let all = line.into_iter().flatten().enumerate();
@@ -135,11 +135,11 @@ mod tests {
     fn hanging_host_delays_only_the_requests_of_one_namespace_to_it() {
         let urls = ["http://x/1", "http://X:80/2", "http://u@x/?3", "http://y"];
         let (mut outbox, _) = outbox_of(&urls.map(|url| ("a", url)));
-        let (taken, mut places) = take_all(&mut outbox);
+        let (taken, mut permits) = take_all(&mut outbox);
         assert_eq!(taken, [0, 1, 3]);
         outbox.push(Route::new("b", "http://x/1"), 4);
         assert_eq!(take_all(&mut outbox).0, [4]);
-        drop(places.remove(0));
+        drop(permits.remove(0));
         assert_eq!(take_all(&mut outbox).0, [2]);
     }
 
@@ -147,7 +147,7 @@ mod tests {
     fn alarms_come_first_and_also_when_all_places_are_taken() {
         let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", ""];
         let (mut outbox, _) = outbox_of(&names.map(|namespace| (namespace, "http://x")));
-        let (taken, _places) = take_all(&mut outbox);
+        let (taken, _permits) = take_all(&mut outbox);
         assert_eq!((taken[0], taken.len()), (9, 9));
         outbox.push(Route::new("", "http://x"), 10);
         assert_eq!(take_all(&mut outbox).0, [10]);

@@ -11,7 +11,7 @@ mod readers;
 
 use super::{LeaderTerm, Leadership};
 use crate::auth::{Caller, origin};
-use crate::shares::{Holder, Place, Pool};
+use crate::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 use connection::{Poll, PolledConnection};
 use parking_lot::Mutex;
@@ -44,12 +44,12 @@ type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
 pub(super) struct Pollers {
     newest: Mutex<BTreeMap<PollerKey, Poller>>,
     /// Each token has a share.
-    places: Pool,
+    permits: Pool,
 }
 
 impl Pollers {
     pub(super) fn new(workers_max: u32) -> Self {
-        Self { newest: Mutex::default(), places: Pool::new(workers_max as usize) }
+        Self { newest: Mutex::default(), permits: Pool::new(workers_max as usize) }
     }
 }
 
@@ -103,10 +103,10 @@ fn register_poll(
             older.connection.clone()
         }
         None => {
-            let place = term.pollers.places.try_take(Holder(origin::current().0));
-            let place = place
+            let permit = term.pollers.permits.try_take(QuotaKey(origin::current().0));
+            let permit = permit
                 .ok_or_else(|| status::overloaded("too many workers poll; raise connections_max", RETRY_AFTER_MS))?;
-            tokio::spawn(remove_when_idle(term.clone(), key, place));
+            tokio::spawn(remove_when_idle(term.clone(), key, permit));
             SharedConnection::default()
         }
     };
@@ -115,7 +115,7 @@ fn register_poll(
 }
 
 /// Drops a worker's connection once two checks have found the same ended poll.
-async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _place: Place) {
+async fn remove_when_idle(term: Arc<LeaderTerm>, key: PollerKey, _permit: Permit) {
     let mut last_ended = None;
     loop {
         sleep(IDLE_CHECK_INTERVAL).await;

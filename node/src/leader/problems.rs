@@ -175,13 +175,13 @@ impl Observer {
                 close.extend((id.kind != ProblemKind::Cluster || now >= since + RESOLVE_DELAY).then(|| id.clone()));
             }
         }
-        for (id, (report, patience)) in found {
+        for (id, (report, grace_period)) in found {
             let since = *self.lasting.entry(id.clone()).or_insert(now);
             // `apply` would ignore it, in every round.
             let is_full = counts.get(&(id.kind, id.namespace.clone())) >= Some(&PROPOSED_PROBLEMS_MAX);
             // The text can change in each round, but the advice only with the cause.
             let is_known = known.get(&id).is_some_and(|old| (old.run, old.advice()) == (report.run, report.advice()));
-            if !is_known && now >= since + patience && !is_full {
+            if !is_known && now >= since + grace_period && !is_full {
                 open.push((id, report));
             }
         }
@@ -237,7 +237,7 @@ fn inspect_run(
     let Some(status) = state::read_task_status(view, run.id.task)? else {
         return Ok(());
     };
-    let (kind, patience, text, advice) = match (run.state, run.attempts.last()) {
+    let (kind, grace_period, text, advice) = match (run.state, run.attempts.last()) {
         (RunState::Pending(Ready), _) if now.millis_since(run.scheduled_at) >= WAIT_MS_MAX && !has_worker(run) => {
             let (due, wanted) = (run.scheduled_at, describe_worker_requirements(run));
             let text = format!("was due at {due} and cannot start: no worker{wanted} is connected.");
@@ -258,7 +258,7 @@ fn inspect_run(
     if let Entry::Vacant(place) = found.entry(ProblemId::for_task(kind, run.id.task, &status)) {
         let report =
             Report::for_task(view, run.id.task, Incident::Observed { message: text, advice: advice.to_owned() })?;
-        place.insert((Report { run: Some(run.id), ..report }, patience));
+        place.insert((Report { run: Some(run.id), ..report }, grace_period));
     }
     Ok(())
 }

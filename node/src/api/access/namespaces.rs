@@ -14,14 +14,14 @@ use sched_proto::v1::{
 };
 
 pub(super) async fn set(api: &CallerApi, mut call: SetNamespaceRequest) -> Result<v1::Namespace, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let rules = rules_from_wire(call.rules.unwrap_or_default())?;
     let set = AccessChange::SetNamespace {
         namespace: call.name.clone(),
         rules: Box::new(rules.clone()),
         generation: call.generation,
     };
-    asked.propose(api, Command::Access(Box::new(set))).await?;
+    context.propose(api, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
     // It may have been deleted meanwhile.
@@ -36,9 +36,9 @@ pub(super) async fn delete(
     api: &CallerApi,
     mut call: DeleteNamespaceRequest,
 ) -> Result<DeleteNamespaceReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let delete = AccessChange::DeleteNamespace { namespace: call.name };
-    asked.propose(api, Command::Access(Box::new(delete))).await?;
+    context.propose(api, Command::Access(Box::new(delete))).await?;
     Ok(DeleteNamespaceReply {})
 }
 

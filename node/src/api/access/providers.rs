@@ -23,15 +23,15 @@ const PROVIDER_BYTES_MAX: usize = 64 * 1024;
 pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Result<v1::Provider, ApiError> {
     // The hash of a request is stored. Without the cluster key, it must not help to guess the secret.
     let secret = std::mem::take(&mut call.client_secret);
-    let mut asked = api.take_request_key(&mut call)?;
-    let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(secret.as_bytes(), "", "", asked.content);
-    asked.content = hash::stable_hash(&mixed[..]);
+    let mut context = api.take_request_key(&mut call)?;
+    let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(secret.as_bytes(), "", "", context.content);
+    context.content = hash::stable_hash(&mixed[..]);
     check_size(&call)?;
     validate::validate_text("client_secret", &secret)?;
     let (name, mut provider) = provider_from_wire(call.provider.unwrap_or_default())?;
     provider.check(&name)?;
     api.read_barrier().await?;
-    if asked.reply_for_repeated_request(&api.replica.view(), Call::SetProvider)?.is_none() {
+    if context.reply_for_repeated_request(&api.replica.view(), Call::SetProvider)?.is_none() {
         let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
         // Rules can change while the provider is down.
         if old.issuer != provider.issuer {
@@ -42,7 +42,7 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Re
         let secret =
             (!secret.is_empty()).then(|| seal(api, &api.replica.view(), place, secret.as_bytes())).transpose()?;
         let change = AccessChange::SetProvider { name: name.clone(), provider, secret };
-        asked.propose(api, Command::Access(Box::new(change))).await?;
+        context.propose(api, Command::Access(Box::new(change))).await?;
     }
     let stored = read_all(api).into_iter().find(|provider| provider.name == name);
     Ok(stored.ok_or_else(|| status::not_found(format!("provider {name:?}")))?)
@@ -59,10 +59,10 @@ pub(super) async fn delete(
     api: &CallerApi,
     mut call: v1::DeleteProviderRequest,
 ) -> Result<v1::DeleteProviderReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     validate::validate_name("name", &call.name)?;
     let change = AccessChange::DeleteProvider { name: call.name };
-    asked.propose(api, Command::Access(Box::new(change))).await?;
+    context.propose(api, Command::Access(Box::new(change))).await?;
     Ok(v1::DeleteProviderReply {})
 }
 
@@ -82,7 +82,7 @@ fn read_all(api: &ApiContext) -> Vec<v1::Provider> {
 }
 
 pub(super) async fn sign_on(api: &CallerApi, mut call: v1::SignOnRequest) -> Result<v1::CreateTokenReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     check_size(&call)?;
     let change = AccessChange::SignOn {
         person: Person {
@@ -95,5 +95,5 @@ pub(super) async fn sign_on(api: &CallerApi, mut call: v1::SignOnRequest) -> Res
         hash: secret_hash_from_wire(&call.secret_sha256)?,
         is_one_time: call.one_time,
     };
-    Ok(v1::CreateTokenReply { id: propose_new_token(api, &asked, change).await? })
+    Ok(v1::CreateTokenReply { id: propose_new_token(api, &context, change).await? })
 }

@@ -34,7 +34,7 @@ pub(in crate::api) fn namespace_or_default(name: String) -> String {
 pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<SetSecretReply, ApiError> {
     // The hash of a request is stored, and would help to guess the value.
     let value = std::mem::take(&mut call.value);
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
     for host in hosts.iter().filter_map(AllowList::names).flatten() {
         crate::secrets::parse_host(host)?;
@@ -53,32 +53,32 @@ pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<S
         value,
         hosts: hosts.clone().unwrap_or_else(old_hosts),
     };
-    let version = store(api, asked, Call::SetSecret, &new, change).await?;
+    let version = store(api, context, Call::SetSecret, &new, change).await?;
     Ok(SetSecretReply { version })
 }
 
 /// Encrypts the next version of a secret, and proposes the change that contains it. Returns the version.
 pub(in crate::api) async fn store(
     api: &ApiContext,
-    mut asked: RequestContext,
+    mut context: RequestContext,
     call: Call,
     new: &NewSecret,
     change: impl Fn(u64, EncryptedValue) -> AccessChange,
 ) -> Result<u64, ApiError> {
     new.check()?;
-    asked.content = new.content_hash(&api.keys.newest_cluster_key(), asked.content);
+    context.content = new.content_hash(&api.keys.newest_cluster_key(), context.content);
     let (namespace, name) = (new.namespace.as_str(), new.name.as_str());
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         let (version, value) = {
             let view = api.replica.view();
             let stored = secret_version(&view, namespace, name).or_stop();
-            if asked.reply_for_repeated_request(&view, call)?.is_some() {
+            if context.reply_for_repeated_request(&view, call)?.is_some() {
                 return Ok(stored);
             }
             let version = stored + 1;
             (version, seal(api, &view, SecretId { namespace, name, version }, &new.value)?)
         };
-        match asked.propose(api, Command::Access(Box::new(change(version, value)))).await {
+        match context.propose(api, Command::Access(Box::new(change(version, value)))).await {
             Err(ProposeError::Reject(Rejection::Changed { .. })) => {}
             result => return Ok(result.map(|_| version)?),
         }
@@ -119,9 +119,9 @@ impl NewSecret {
 }
 
 pub(super) async fn delete(api: &CallerApi, mut call: DeleteSecretRequest) -> Result<DeleteSecretReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let delete = AccessChange::DeleteSecret { namespace: namespace_or_default(call.namespace), name: call.name };
-    asked.propose(api, Command::Access(Box::new(delete))).await?;
+    context.propose(api, Command::Access(Box::new(delete))).await?;
     Ok(DeleteSecretReply {})
 }
 

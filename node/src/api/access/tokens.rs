@@ -21,33 +21,33 @@ use sched_proto::v1::{
 /// Proposes a change and returns the id of the token that it created.
 pub(super) async fn propose_new_token(
     api: &ApiContext,
-    asked: &RequestContext,
+    context: &RequestContext,
     access: AccessChange,
 ) -> Result<u64, ApiError> {
-    match asked.propose(api, Command::Access(Box::new(access))).await? {
+    match context.propose(api, Command::Access(Box::new(access))).await? {
         Reply::AccessToken { id } => Ok(id),
         _ => Err(key_reused_error()),
     }
 }
 
 pub(super) async fn create(api: &CallerApi, mut call: CreateTokenRequest) -> Result<CreateTokenReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let token = new_token_from_wire(call)?;
-    let id = propose_new_token(api, &asked, AccessChange::CreateToken(token)).await?;
+    let id = propose_new_token(api, &context, AccessChange::CreateToken(token)).await?;
     Ok(CreateTokenReply { id })
 }
 
 pub(super) async fn revoke(api: &CallerApi, mut call: RevokeTokenRequest) -> Result<RevokeTokenReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let revoke = AccessChange::RevokeToken { id: call.id };
-    asked.propose(api, Command::Access(Box::new(revoke))).await?;
+    context.propose(api, Command::Access(Box::new(revoke))).await?;
     Ok(RevokeTokenReply {})
 }
 
 pub(super) async fn login(api: &CallerApi, mut call: LoginRequest) -> Result<LoginReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let hash = secret_hash_from_wire(&call.secret_sha256)?;
-    let id = propose_new_token(api, &asked, AccessChange::Login { hash, lifetime_ms: call.lifetime_ms }).await?;
+    let id = propose_new_token(api, &context, AccessChange::Login { hash, lifetime_ms: call.lifetime_ms }).await?;
     let token = state::access_token(&api.replica.view(), id).or_stop();
     let token = token.ok_or_else(|| status::not_found(format!("token {id}")))?;
     Ok(LoginReply { token: Some(token_to_wire(id, &token)) })
@@ -55,7 +55,7 @@ pub(super) async fn login(api: &CallerApi, mut call: LoginRequest) -> Result<Log
 
 /// Revokes the caller's own token. Holders of the cluster key have none.
 pub(super) async fn logout(api: &CallerApi, mut call: LogoutRequest) -> Result<LogoutReply, ApiError> {
-    let asked = api.take_request_key(&mut call)?;
+    let context = api.take_request_key(&mut call)?;
     let Principal::Token(id) = api.caller.principal else {
         return Ok(Err(Rejection::wrong_state(
             "the caller",
@@ -64,7 +64,7 @@ pub(super) async fn logout(api: &CallerApi, mut call: LogoutRequest) -> Result<L
         ))?);
     };
     let revoke = AccessChange::RevokeToken { id };
-    asked.propose(api, Command::Access(Box::new(revoke))).await?;
+    context.propose(api, Command::Access(Box::new(revoke))).await?;
     Ok(LogoutReply {})
 }
 

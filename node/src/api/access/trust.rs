@@ -72,23 +72,23 @@ fn count_secrets_to_reencrypt(view: &impl View, epoch: u32) -> Result<u64, Stora
 }
 
 pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyRequest) -> Result<TrustReply, ApiError> {
-    let mut asked = api.take_request_key(&mut call)?;
+    let mut context = api.take_request_key(&mut call)?;
     let add_key = |Fingerprint(fingerprint), alone| {
         Command::Access(Box::new(AccessChange::AddKey { fingerprint, alone, revoke_tokens: call.revoke_tokens }))
     };
-    if asked.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
+    if context.reply_for_repeated_request(&api.replica.view(), Call::RotateKey)?.is_none() {
         let fingerprint = match unrecorded_key_fingerprint(api) {
             Some(fingerprint) => fingerprint,
             None => create_cluster_key(api, call.now).await?,
         };
         tracing::warn!(%fingerprint, by = api.caller.access.name, "the cluster gets a new key");
-        asked.propose(api, add_key(fingerprint, false)).await?;
+        context.propose(api, add_key(fingerprint, false)).await?;
     }
     if call.now {
         wait_for_majority_to_store_key(api).await?;
         reencrypt_secrets(api).await?;
-        asked.key = None;
-        asked.propose(api, add_key(api.keys.fingerprint(), true)).await?;
+        context.key = None;
+        context.propose(api, add_key(api.keys.fingerprint(), true)).await?;
         tracing::warn!(by = api.caller.access.name, "the older cluster keys were invalidated");
     }
     // The caller may have authenticated with a key that is invalid now, and needs the new fingerprint.

@@ -6,7 +6,7 @@
 //! The next slot goes to the namespace that has fewest ([`crate::shares`]). Priority and due time order the runs within a namespace.
 
 use crate::leader::registry::Slots;
-use crate::shares::{Holder, Standing};
+use crate::shares::{QuotaKey, Standing};
 use crate::state::{self, END_KEY};
 use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};
@@ -51,14 +51,14 @@ type PartitionRank = (i8, Reverse<SortKey>, u64);
 /// The parts that a round has yet to look at. Those that were never read have no namespace, and come first.
 #[derive(Default)]
 struct Candidates {
-    parts: BTreeMap<Option<Holder>, BinaryHeap<PartitionRank>>,
+    parts: BTreeMap<Option<QuotaKey>, BinaryHeap<PartitionRank>>,
     /// Namespaces by their last known standing, which only grows during a round.
-    order: BTreeSet<(Standing, Option<Holder>)>,
+    order: BTreeSet<(Standing, Option<QuotaKey>)>,
 }
 
 impl Candidates {
     fn push(&mut self, (class, priority): PartitionId, part: &ReadyListPartition) {
-        let namespace = part.demands.as_ref().map(|demands| Holder::from_name(&demands.namespace));
+        let namespace = part.demands.as_ref().map(|demands| QuotaKey::from_name(&demands.namespace));
         let parts = self.parts.entry(namespace).or_insert_with(|| {
             self.order.insert((Standing::default(), namespace));
             BinaryHeap::new()

@@ -3,7 +3,7 @@
 //! A lane has one message under way at a time, through all its attempts. So the end of a problem never overtakes its beginning.
 
 use crate::leader::outbox::Route;
-use crate::shares::{Holder, Place, Shares};
+use crate::shares::{Permit, QuotaKey, Shares};
 use sched_core::task::NotifyTarget;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
@@ -16,8 +16,8 @@ const GATHERING_PERIOD_MAX: Duration = Duration::from_secs(30);
 
 /// The way of a notification.
 #[derive(Clone, Debug)]
-pub(super) struct Way {
-    pub(super) lane: Holder,
+pub(super) struct Destination {
+    pub(super) lane: QuotaKey,
     pub(super) route: Route,
     pub(super) to: NotifyTarget,
     pub(super) namespace: String,
@@ -32,7 +32,7 @@ pub(super) struct Way {
 
 /// The notifications of one message. Their content is in the tables.
 pub(super) struct Batch {
-    pub(super) way: Way,
+    pub(super) destination: Destination,
     pub(super) numbers: Vec<u64>,
     /// Failed attempts of this leader.
     pub(super) tries: u32,
@@ -43,9 +43,9 @@ pub(super) struct Batch {
 }
 
 struct Lane {
-    way: Way,
+    destination: Destination,
     /// Numbers, each with its namespace and its place in that share.
-    waiting: VecDeque<(u64, Holder, Place)>,
+    waiting: VecDeque<(u64, QuotaKey, Permit)>,
     /// When the first and the last notification came, if a message is wanted.
     arrivals: Option<(Instant, Instant)>,
 }
@@ -53,16 +53,16 @@ struct Lane {
 impl Lane {
     fn due_at(&self) -> Option<Instant> {
         let (first, last) = self.arrivals?;
-        let waits = self.way.gathers && self.waiting.len() < self.way.items_max;
+        let waits = self.destination.gathers && self.waiting.len() < self.destination.items_max;
         Some(if waits { (last + QUIET_PERIOD).min(first + GATHERING_PERIOD_MAX) } else { first })
     }
 }
 
 /// All lanes that have work.
 pub(super) struct Lanes {
-    lanes: BTreeMap<Holder, Lane>,
+    lanes: BTreeMap<QuotaKey, Lane>,
     /// Lanes that want a message and have none under way.
-    idle: Vec<Holder>,
+    idle: Vec<QuotaKey>,
     waiting: Shares,
     share: usize,
 }
@@ -75,16 +75,16 @@ impl Lanes {
 
     /// Asks for a message, with a notification or without one. If its namespace has used up its share, drops and returns the oldest
     /// notification of that namespace in the lane.
-    pub(super) fn push(&mut self, way: Way, number: Option<u64>, now: Instant) -> Option<u64> {
-        let namespace = Holder::from_name(&way.namespace);
-        let lane = self.lanes.entry(way.lane).or_insert_with(|| {
-            self.idle.push(way.lane);
-            Lane { way: way.clone(), waiting: VecDeque::new(), arrivals: None }
+    pub(super) fn push(&mut self, destination: Destination, number: Option<u64>, now: Instant) -> Option<u64> {
+        let namespace = QuotaKey::from_name(&destination.namespace);
+        let lane = self.lanes.entry(destination.lane).or_insert_with(|| {
+            self.idle.push(destination.lane);
+            Lane { destination: destination.clone(), waiting: VecDeque::new(), arrivals: None }
         });
-        lane.way = way;
+        lane.destination = destination;
         lane.arrivals = Some((lane.arrivals.map_or(now, |(first, _)| first), now));
         let is_full = !self.waiting.has_room_for(namespace, self.share);
-        let oldest = is_full.then(|| lane.waiting.iter().position(|(_, holder, _)| *holder == namespace));
+        let oldest = is_full.then(|| lane.waiting.iter().position(|(_, key, _)| *key == namespace));
         lane.waiting.push_back((number?, namespace, self.waiting.take(namespace)));
         lane.waiting.remove(oldest??).map(|(number, ..)| number)
     }
@@ -101,17 +101,23 @@ impl Lanes {
             let Some(lane) = self.lanes.get_mut(key).filter(|lane| lane.due_at() <= Some(now)) else {
                 return true;
             };
-            let count = lane.waiting.len().min(lane.way.items_max);
+            let count = lane.waiting.len().min(lane.destination.items_max);
             let numbers = lane.waiting.drain(..count).map(|(number, ..)| number).collect();
             lane.arrivals = lane.arrivals.filter(|_| !lane.waiting.is_empty());
-            batches.push(Batch { way: lane.way.clone(), numbers, tries: 0, not_before: now, pauses_receiver: false });
+            batches.push(Batch {
+                destination: lane.destination.clone(),
+                numbers,
+                tries: 0,
+                not_before: now,
+                pauses_receiver: false,
+            });
             false
         });
         batches
     }
 
     /// Frees a lane whose message was accepted or given up.
-    pub(super) fn finish(&mut self, key: Holder) {
+    pub(super) fn finish(&mut self, key: QuotaKey) {
         match self.lanes.get(&key) {
             Some(lane) if lane.arrivals.is_some() => self.idle.push(key),
             _ => drop(self.lanes.remove(&key)),
@@ -123,9 +129,9 @@ impl Lanes {
 mod tests {
     use super::*;
 
-    fn way(namespace: &str) -> Way {
-        Way {
-            lane: Holder(1),
+    fn destination(namespace: &str) -> Destination {
+        Destination {
+            lane: QuotaKey(1),
             route: Route::new(namespace, ""),
             to: NotifyTarget::Channel("ops".to_owned()),
             namespace: namespace.to_owned(),
@@ -142,11 +148,11 @@ mod tests {
         for step in 0..200 {
             let now = start + Duration::from_millis(600 * step);
             if step < 100 {
-                lanes.push(way(&step.to_string()), Some(step), now);
+                lanes.push(destination(&step.to_string()), Some(step), now);
             }
             for batch in lanes.take_due(now) {
                 sizes.push(batch.numbers.len());
-                lanes.finish(batch.way.lane);
+                lanes.finish(batch.destination.lane);
             }
         }
         assert_eq!(sizes, [51, 49]);
@@ -156,13 +162,13 @@ mod tests {
     #[test]
     fn message_waits_for_the_one_before_it() {
         let (mut lanes, start) = (Lanes::new(10), Instant::now());
-        lanes.push(way("a"), Some(0), start);
+        lanes.push(destination("a"), Some(0), start);
         assert_eq!(lanes.next_due(), Some(start + QUIET_PERIOD));
         let later = start + 2 * GATHERING_PERIOD_MAX;
         assert_eq!(lanes.take_due(later)[0].numbers, [0]);
-        lanes.push(way("a"), Some(1), start);
+        lanes.push(destination("a"), Some(1), start);
         assert!(lanes.take_due(later).is_empty() && lanes.next_due().is_none());
-        lanes.finish(Holder(1));
+        lanes.finish(QuotaKey(1));
         assert_eq!(lanes.take_due(later)[0].numbers, [1]);
     }
 
@@ -170,7 +176,8 @@ mod tests {
     fn flood_in_a_shared_lane_drops_only_its_own_oldest_notifications() {
         let mut lanes = Lanes::new(3);
         let pushed = (0..).zip(["b", "a", "a", "a", "a", "a", "b"]);
-        let dropped = pushed.filter_map(|(number, namespace)| lanes.push(way(namespace), Some(number), Instant::now()));
+        let dropped =
+            pushed.filter_map(|(number, namespace)| lanes.push(destination(namespace), Some(number), Instant::now()));
         assert_eq!(dropped.collect::<Vec<_>>(), [1, 2]);
     }
 }

@@ -6,7 +6,7 @@
 //! Each slot counts for the [share](crate::shares) of its run's namespace.
 
 use super::{SessionEntry, State};
-use crate::shares::{Holder, Place, Shares, Standing};
+use crate::shares::{Permit, QuotaKey, Shares, Standing};
 use crate::state;
 use parking_lot::MutexGuard;
 use sched_core::StorageFault;
@@ -36,7 +36,7 @@ pub(super) struct HeldSlot {
     /// Absent while the run is being assigned.
     token: Option<AttemptToken>,
     /// Its places in the counts of namespaces and of backfills.
-    _places: (Place, Option<Place>),
+    _permits: (Permit, Option<Permit>),
 }
 
 /// Who has the slots, and who may have how many.
@@ -45,27 +45,27 @@ pub(super) struct SlotShares {
     namespaces: Shares,
     backfills: Shares,
     /// The rule `running_max` of all namespaces with rules. Empty if none has a limit.
-    limits: BTreeMap<Holder, Option<u64>>,
+    limits: BTreeMap<QuotaKey, Option<u64>>,
 }
 
 /// Returns the holder for the backfills of a namespace that need the same workers.
-fn backfill_holder(demands: &WorkerRequirements) -> Holder {
+fn backfill_key(demands: &WorkerRequirements) -> QuotaKey {
     let workers = (&demands.queue, &demands.placement.require, &demands.worker);
-    Holder::from_name(&format!("{} {workers:?}", demands.namespace))
+    QuotaKey::from_name(&format!("{} {workers:?}", demands.namespace))
 }
 
 impl SlotShares {
     fn take(&mut self, demands: &WorkerRequirements, token: Option<AttemptToken>) -> HeldSlot {
-        let backfill = demands.is_backfill.then(|| self.backfills.take(backfill_holder(demands)));
-        let places = (self.namespaces.take(Holder::from_name(&demands.namespace)), backfill);
-        HeldSlot { token, _places: places }
+        let backfill = demands.is_backfill.then(|| self.backfills.take(backfill_key(demands)));
+        let permits = (self.namespaces.take(QuotaKey::from_name(&demands.namespace)), backfill);
+        HeldSlot { token, _permits: permits }
     }
 
     fn limit(&self, namespace: &str) -> Option<u64> {
         if self.limits.is_empty() {
             return None;
         }
-        let rule_of = |name: &str| self.limits.get(&Holder::from_name(name)).copied();
+        let rule_of = |name: &str| self.limits.get(&QuotaKey::from_name(name)).copied();
         rule_of(namespace).or_else(|| rule_of(DEFAULT_NAMESPACE))?
     }
 }
@@ -218,7 +218,7 @@ impl Slots<'_> {
     }
 
     /// Returns the standing of a namespace among those that want a slot.
-    pub(in crate::leader) fn standing(&self, namespace: Holder) -> Standing {
+    pub(in crate::leader) fn standing(&self, namespace: QuotaKey) -> Standing {
         self.0.shares.namespaces.standing(namespace)
     }
 
@@ -226,13 +226,13 @@ impl Slots<'_> {
     /// backfill that has one already.
     pub(in crate::leader) fn is_beyond_share(&self, demands: &WorkerRequirements) -> bool {
         let shares = &self.0.shares;
-        let is_reached = |most: u64| shares.namespaces.held_by(Holder::from_name(&demands.namespace)) as u64 >= most;
+        let is_reached = |most: u64| shares.namespaces.held_by(QuotaKey::from_name(&demands.namespace)) as u64 >= most;
         let leaves_a_slot = || {
             let workers = self.matching_workers(demands, false).take(2);
             workers.map(|(_, entry)| entry.free_slots()).sum::<u32>() > 1
         };
         shares.limit(&demands.namespace).is_some_and(is_reached)
-            || (demands.is_backfill && shares.backfills.held_by(backfill_holder(demands)) > 0 && !leaves_a_slot())
+            || (demands.is_backfill && shares.backfills.held_by(backfill_key(demands)) > 0 && !leaves_a_slot())
     }
 
     /// Reads the limits of namespaces. Runs at workers that this leader has not seen yet count towards them, too.
@@ -242,8 +242,8 @@ impl Slots<'_> {
         if limits.iter().all(|(_, limit)| limit.is_none()) {
             return Ok(());
         }
-        let by_holder = limits.iter().map(|(name, limit)| (Holder::from_name(name), *limit));
-        self.0.shares.limits = by_holder.collect();
+        let by_key = limits.iter().map(|(name, limit)| (QuotaKey::from_name(name), *limit));
+        self.0.shares.limits = by_key.collect();
         if had_none { self.reload(view) } else { Ok(()) }
     }
 
@@ -282,15 +282,15 @@ impl Slots<'_> {
         id: SessionId,
         run: RunId,
         token: AttemptToken,
-        namespace: Holder,
+        namespace: QuotaKey,
     ) {
         let token = Some(token);
         if let Some(slot) = self.0.sessions.get_mut(&id).and_then(|entry| entry.held.get_mut(&run)) {
             slot.token = token;
             return;
         }
-        let places = (self.0.shares.namespaces.take(namespace), None);
-        self.0.update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _places: places }));
+        let permits = (self.0.shares.namespaces.take(namespace), None);
+        self.0.update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _permits: permits }));
     }
 
     /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.

@@ -1,5 +1,5 @@
 use super::*;
-use crate::shares::Holder;
+use crate::shares::QuotaKey;
 use sched_core::ids::TaskId;
 use sched_core::tables::MemTables;
 use sched_core::task::Placement;
@@ -133,7 +133,7 @@ fn slot_is_released_only_with_the_matching_attempt_token() {
     let (registry, (link, _rx)) = (registry(), Link::new());
     connect(&registry, 1, session_params("a", 1), &link);
     let mut slots = registry.slots();
-    slots.hold_attempt(session(1), run(1), token(6), Holder(0));
+    slots.hold_attempt(session(1), run(1), token(6), QuotaKey(0));
     for (ended, is_free) in [(Some(token(5)), false), (None, false), (Some(token(6)), true)] {
         slots.release(session(1), run(1), ended);
         assert_eq!(slots.choose_worker(&no_demands()).is_some(), is_free, "{ended:?}");
@@ -260,7 +260,7 @@ fn progress_reported_before_the_assignment_is_seen_is_kept() {
         registry.record_progress(session(1), run(n), token, Progress::default());
     }
     assert_eq!([1, 2, 3].map(is_known), [true, true, false], "one for each slot");
-    registry.slots().hold_attempt(session(1), run(1), token, Holder(0));
+    registry.slots().hold_attempt(session(1), run(1), token, QuotaKey(0));
     drop(reservations);
     registry.slots().end_reservations();
     assert_eq!([1, 2].map(is_known), [true, false], "only the first was assigned");
