@@ -34,7 +34,7 @@ use tonic::{Request, Status};
 
 /// First bytes of a backup. The number is the version of the format.
 pub(crate) const MAGIC: &[u8] = b"sched backup 1\n";
-/// Size of the pieces in which a backup is read and sent. Small, because other calls wait while a piece is encrypted or passed on.
+/// Size of the chunks in which a backup is read and sent. Small, because other calls wait while a chunk is encrypted or passed on.
 pub(crate) const CHUNK_BYTES: usize = 256 * 1024;
 /// Maximum rate of a backup, so that it does not delay other calls. A million tasks, about 330 MiB, take 5 s.
 const BYTES_PER_SECOND: u32 = 64 << 20;
@@ -58,7 +58,7 @@ pub(crate) struct BackupHeader {
     pub(crate) keys: StoredKeys,
 }
 
-/// The cluster keys in a backup: JSON, a list of epochs and PEM texts.
+/// The cluster keys in a backup: JSON, a list of epochs and PEM strings.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum StoredKeys {
     /// They were left out.
@@ -79,7 +79,7 @@ impl std::fmt::Debug for StoredKeys {
     }
 }
 
-/// The pieces of a backup, and its end.
+/// The chunks of a backup, and its end.
 pub(crate) type ChunkStream = Pin<Box<dyn Stream<Item = Result<BackupChunk, Status>> + Send>>;
 
 fn backup_error(problem: impl std::fmt::Display) -> Status {
@@ -103,7 +103,7 @@ pub(crate) async fn open_backup_stream(
     }
     let message = call.into_inner();
     let shared = shared.clone();
-    // The answer begins at once, and the copy comes when it is ready.
+    // The reply begins at once, and the copy comes when it is ready.
     let copy = stream::once(async move {
         reporter::report_backup(&shared, &caller, &message).await;
         StateCopy::create(&shared, &message).await.map(StateCopy::into_chunks)

@@ -41,7 +41,7 @@ pub(crate) struct FetchedCalendar {
     pub(crate) warnings: Vec<String>,
 }
 
-/// Reads the source of a calendar. Its other days and intervals do not matter.
+/// Fetches the source of a calendar, and returns the calendar that it describes.
 ///
 /// # Errors
 /// Gives the reason why it cannot be read, without its address.
@@ -88,7 +88,7 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
     for _ in 0..=REDIRECTS_MAX {
         let host = url.host_str().unwrap_or_default().to_owned();
         rules.check_host(&host).map_err(|refusal| refusal.to_string())?;
-        // It dials only addresses that the rules allow, whatever the name resolves to.
+        // The client dials only addresses that the rules allow, whatever the name resolves to.
         let client = egress_client(&rules.egress_rule())?;
         let failed = |error: reqwest::Error| format!("{host}: {}", format_error_chain(&error.without_url()));
         let request = client
@@ -110,7 +110,7 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
         while let Some(chunk) = answer.chunk().await.map_err(failed)? {
             bytes.extend_from_slice(&chunk);
             if bytes.len() > FILE_BYTES_MAX {
-                // `interpret` rejects it.
+                // Stop reading. The parser rejects a file of this size.
                 break;
             }
         }
@@ -119,7 +119,7 @@ async fn download(rules: &NamespaceRules, mut url: Url) -> Result<Vec<u8>, Strin
     Err(format!("more than {REDIRECTS_MAX} redirects"))
 }
 
-/// Returns the target of a redirect. A redirect from https to http is refused.
+/// Returns the target of a redirect. A redirect from https to http is rejected.
 fn redirect_target(from: &Url, headers: &HeaderMap) -> Option<Url> {
     let to = from.join(headers.get(LOCATION)?.to_str().ok()?).ok()?;
     matches!((from.scheme(), to.scheme()), (_, "https") | ("http", "http")).then_some(to)

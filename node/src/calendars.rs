@@ -1,4 +1,7 @@
 //! The calendars of tasks, read from the tables and compiled with this machine's zone data.
+//!
+//! Many tasks share a calendar, so compiled calendars are cached until any calendar changes. Zone data differs between hosts, which is why
+//! this happens here and not in `apply`. Downloading is left to `calendar_fetch`.
 
 use crate::state;
 use crate::zones::SystemZones;
@@ -81,13 +84,13 @@ fn compile_calendar(
     if let Some(Ok(closed)) = catch_panic(|| ClosedTimes::compile(&spec, zones)) {
         return Ok(closed);
     }
-    // The zone was known to the node that accepted the calendar. Days that are hours off are better than no holidays or no runs.
+    // This node lacks a zone that the accepting node knew. Use UTC: closed days that are some hours off are better than none at all.
     tracing::error!(calendar = name, zone = %spec.zone, "unknown time zone of a calendar, using UTC");
     let utc = CalendarSpec { zone: "UTC".to_owned(), ..spec };
     Ok(catch_panic(|| ClosedTimes::compile(&utc, zones)).and_then(Result::ok).unwrap_or_default())
 }
 
-/// Computes what a task's pause and calendars make of its next occurrence. This depends on zone data.
+/// Computes how a task's pause and calendars affect its next occurrence. This depends on zone data.
 pub(crate) fn compute_next_occurrence(
     view: &impl View,
     zones: &SystemZones,
@@ -106,7 +109,7 @@ pub(crate) fn compute_next_occurrence(
         let recurrence = compile_schedule(&task.spec, zones).ok()?;
         Some(NextOccurrenceFacts::compute(status, &mut Occurrences::new(&recurrence, &calendars)))
     };
-    // If the time zone is missing, the answer omits this part.
+    // If the time zone is missing, the reply omits this part.
     let mut facts = catch_panic(look).flatten().unwrap_or_default();
     if let NextRun::At(at) = facts.open.or(facts.after_pause).unwrap_or(status.next) {
         let calendars = &mut compile;

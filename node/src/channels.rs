@@ -1,4 +1,7 @@
 //! Cached connections to the client ports of other nodes. Names are resolved at each dial.
+//!
+//! Forwarded calls share one connection per node, which saves a TLS handshake for each. Polls and streams of workers get other connections,
+//! because they stay open for long. Raft has its own connections, to the peer ports.
 
 use crate::keys::Keys;
 use parking_lot::Mutex;

@@ -89,7 +89,7 @@ impl Clock {
         self.offset_ns.store(FOLLOW_WALL_CLOCK, Ordering::Relaxed);
     }
 
-    /// Ends [`calendar_sync`](Self::follow_wall_clock) during a term. Leader time continues from the current wall clock.
+    /// Ends [`follow_wall_clock`](Self::follow_wall_clock) during a term. Leader time continues from the current wall clock.
     pub fn detach_from_wall_clock(&self) {
         let offset = self.offset_from((self.wall)());
         let _ = self.offset_ns.compare_exchange(FOLLOW_WALL_CLOCK, offset, Ordering::Relaxed, Ordering::Relaxed);

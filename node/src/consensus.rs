@@ -10,11 +10,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::runtime::{Builder, Handle, Runtime};
 
-/// Processor time without a break that counts as a stall. It is a bug: an optimised program needs less than a tenth.
+/// A step that uses this much processor time counts as a stall. A stall is a bug: in an optimised build, steps need less than a tenth of
+/// this.
 const STALL_THRESHOLD: Duration = Duration::from_millis(250);
 /// Precision of the measurement. The processor time of a thread costs a system call, so it is read at most this often.
 const MEASUREMENT_PRECISION: Duration = Duration::from_millis(1);
-/// Steps of tasks between two looks at sockets and timers.
+/// How many tasks the runtime polls before it checks sockets and timers again.
 const TASK_POLLS_BETWEEN_IO_CHECKS: u32 = 16;
 
 /// How long single steps have kept the thread. Only processor time counts, so the figures do not depend on the load of the machine.
@@ -73,7 +74,7 @@ impl StallMonitor {
 
 /// The thread. It ends when this is dropped.
 pub(crate) struct ConsensusThread {
-    /// Taken when it is dropped.
+    /// The runtime, in an `Option` so that `drop` can take it.
     runtime: Option<Runtime>,
     pub(crate) handle: Handle,
     pub(crate) holds: Arc<StallMonitor>,
@@ -83,7 +84,7 @@ impl ConsensusThread {
     pub(crate) fn start() -> io::Result<Self> {
         let holds = Arc::new(StallMonitor::default());
         let measured = holds.clone();
-        // On a runtime for a single thread, `offload` would work in place.
+        // Use the multi-threaded runtime with one worker: on a current-thread runtime, `offload` would run its work on this thread.
         let runtime = Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("consensus")
@@ -98,7 +99,8 @@ impl ConsensusThread {
     /// Begins to measure steps. Until the replica has started, no peer can wait for this thread.
     pub(crate) async fn start_measuring(&self) {
         let holds = self.holds.clone();
-        // On the thread itself, so that the step before has ended. Fails only while the runtime ends.
+        // Set the flag on the consensus thread, so that the long start-up step has ended by then. This fails only while the runtime shuts
+        // down.
         let _ = self.handle.spawn(async move { holds.is_measuring.store(true, Ordering::Relaxed) }).await;
     }
 }

@@ -1,4 +1,6 @@
 //! Counters of a node, for its metrics. They are updated here, never in `apply`: a replay would count twice.
+//!
+//! Each counter is an atomic number that starts at 0 with the process. Figures that must survive a restart are in the tables instead.
 
 use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;

@@ -1,4 +1,7 @@
 //! The worker inside this node: it uses the same stream as a remote one, dialled to whichever node leads.
+//!
+//! So the leader needs no special case for it. This module only configures the worker and tells it the leader's address; runs are executed
+//! by `sched-worker`.
 
 use crate::shared::SharedNodeState;
 use crate::{backup, clock};
@@ -35,7 +38,7 @@ impl EmbeddedWorker {
     ) -> Result<Self, WorkerError> {
         let (tx, nodes) = watch::channel(Vec::new());
         let options = WorkerOptions {
-            // The worker beside a node can then have the machine's name, as the node has.
+            // A worker that only makes backups gets a suffix, which leaves the node's name free for a `schedworker` on the same machine.
             name: shared.config.name.clone() + if shared.config.runs_tasks() { "" } else { ".node" },
             slots: shared.config.slots,
             labels: shared.config.labels.clone(),

@@ -1,4 +1,7 @@
 //! Decides which new nodes get the cluster key: those with a join token.
+//!
+//! The token is redeemed through the log, so its limits hold whichever member is asked. The transport is in `sched-raft`, and the new
+//! node's side in `keys/obtain.rs`.
 
 use crate::auth::authenticate;
 use crate::keys::Keys;
@@ -21,7 +24,7 @@ pub(crate) struct EnrollmentService {
 }
 
 impl EnrollmentService {
-    /// Returns the entrance of a node that is still starting: members get the keys, and new nodes have to wait.
+    /// Returns the service for a node that is still starting: members get the keys, and new nodes have to wait.
     pub(crate) fn new(keys: Arc<Keys>) -> Self {
         let shared = OnceLock::new();
         Self { keys, shared }
@@ -40,8 +43,8 @@ impl KeyHolder for EnrollmentService {
         let shared = self.shared.get().and_then(Weak::upgrade);
         let shared = shared.ok_or_else(|| Status::unavailable("the node is starting or stopping"))?;
         let access = authenticate(&shared, token)?;
-        // The same for each attempt of a node, so that it can repeat a call whose answer it did not get. `apply` decides whether the token
-        // allows this.
+        // The request key is the same in each attempt of a node, so that the node can repeat a call whose reply was lost. `apply` decides
+        // whether the token allows joining.
         let request = RequestKey::Caller { namespace: String::new(), key: format!("enter {} {}", node.node, node.key) };
         let change = AccessChange::Enter { node: NodeId(node.node) };
         let item = CommandWithOrigin {

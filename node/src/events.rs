@@ -1,6 +1,6 @@
 //! The newest changes of tasks and runs, for watchers.
 //!
-//! An event is named by its place in the log, which is the same on each node. So a watcher can continue on any node where it stopped on
+//! An event is named by its position in the log, which is the same on each node. So a watcher can continue on any node where it stopped on
 //! another one. Each node keeps the newest events in memory. It starts with none after a restart, and after it has received a snapshot.
 
 use parking_lot::Mutex;
@@ -15,7 +15,7 @@ use tokio::sync::watch;
 /// Events kept, some megabytes in total. A watcher that is further behind must list again.
 const EVENTS_MAX: usize = 100_000;
 
-/// The place of an event: the index of its log entry, and its number within the entry.
+/// The position of an event: the index of its log entry, and its number within the entry.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub(crate) struct EventId {
     index: u64,
@@ -23,7 +23,7 @@ pub(crate) struct EventId {
 }
 
 impl EventId {
-    /// Returns the place behind all events of an entry.
+    /// Returns the position behind all events of an entry.
     fn after_log_entry(index: u64) -> Self {
         let number = u32::MAX;
         Self { index, number }
@@ -86,7 +86,7 @@ impl Change {
 /// The events of some entries, one after the other.
 struct EventBuffer {
     events: VecDeque<(EventId, Change)>,
-    /// Events after this place are complete.
+    /// Events after this position are complete.
     complete_after: EventId,
     /// The newest entry.
     last: u64,
@@ -124,7 +124,8 @@ impl Events {
         self.newest.send_replace(last);
     }
 
-    /// Returns the events after a place, at most `limit`, and the place up to which they are complete. `None` if some are no longer known.
+    /// Returns the events after a position, at most `limit`, and the position up to which they are complete. `None` if some are no longer
+    /// known.
     pub(crate) fn read_after(&self, place: EventId, limit: usize) -> Option<(Vec<(EventId, Change)>, EventId)> {
         let kept = self.kept.lock();
         if place < kept.complete_after {
@@ -139,7 +140,7 @@ impl Events {
         Some((events, upto))
     }
 
-    /// Returns the place after all events.
+    /// Returns the position after all events.
     pub(crate) fn newest_id(&self) -> EventId {
         EventId::after_log_entry(self.kept.lock().last)
     }
@@ -149,7 +150,7 @@ impl Events {
         self.newest.subscribe()
     }
 
-    /// Waits until this node has applied the entry of a place.
+    /// Waits until this node has applied the entry of a position.
     pub(crate) async fn wait_until_applied(&self, place: EventId) {
         // The sender lives as long as this value.
         let _ = self.subscribe().wait_for(|newest| *newest >= place.index).await;
@@ -188,7 +189,7 @@ mod tests {
         changed.chain([LeaderHint::Applied { index }]).collect()
     }
 
-    /// Returns the tasks after a place, and where they end.
+    /// Returns the tasks after a position, and where they end.
     fn after(events: &Events, place: &str, limit: usize) -> Option<(Vec<u64>, String)> {
         let (found, upto) = events.read_after(place.parse().unwrap(), limit)?;
         let tasks = found.iter().map(|(_, change)| change.task().0).collect();

@@ -1,4 +1,6 @@
 //! `schednode check`: checks the data folder of a stopped node.
+//!
+//! It reads every record, which a running leader cannot afford in a large cluster. It reports broken invariants, and repairs nothing.
 
 use sched_core::check::{check, check_audit};
 use sched_core::text::hex;

@@ -1,4 +1,7 @@
 //! Upkeep while a node runs: the cluster's keys, the members, and the certificate for browsers.
+//!
+//! The log records only which keys are valid, never the keys. So each node compares its files with that record, and fetches a missing key
+//! from the leader. Rotations are started elsewhere, in the API.
 
 use crate::clock;
 use crate::shared::{SharedNodeState, offload};
@@ -119,7 +122,7 @@ async fn store_members_if_changed(
             tracing::debug!(%error, "list of members not stored");
             known
         }
-        // The panic is logged.
+        // `offload` has logged any panic.
         Err(_) => known,
     }
 }

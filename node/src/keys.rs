@@ -1,7 +1,7 @@
 //! The keys of a node: its own, and those of the cluster.
 //!
-//! A node has the newest cluster key, and after a change of the key also the older ones that are still valid. The state records which keys are
-//! valid, and `key_upkeep.rs` brings this node's keys in line with it. The keys themselves are in files only (`keys/files.rs`).
+//! A node has the newest cluster key, and after a change of the key also the older ones that are still valid. The state records which keys
+//! are valid, and `key_upkeep.rs` brings this node's keys in line with it. The keys themselves are in files only (`keys/files.rs`).
 
 mod files;
 mod obtain;
@@ -22,8 +22,8 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-/// Creates the node's own key in a restored data folder, and stores the cluster keys, which are given as PEM by epoch. Returns the hash of the
-/// node's key.
+/// Creates the node's own key in a restored data folder, and stores the cluster keys, which are given as PEM by epoch. Returns the hash of
+/// the node's key.
 ///
 /// # Errors
 /// A cluster key is invalid, or a file cannot be written.
@@ -66,7 +66,8 @@ impl KeyRing {
         let (Some(oldest), Some(newest)) = (keys.values().next(), keys.values().next_back()) else {
             return Err(TrustError::Key("the node would have no cluster key".to_owned()));
         };
-        // Clients know the old key until it is invalid. Normally it has signed the new one. In an emergency it has not.
+        // Clients trust the oldest valid key, so sign with the newest key whose chain leads to it. A key from an emergency rotation has no
+        // such chain.
         let known = oldest.certificates();
         let mut newest_first = keys.values().rev();
         let issuer = newest_first.find(|key| key.certificates().ends_with(&known));
@@ -183,8 +184,8 @@ impl Keys {
         })
     }
 
-    /// Follows the record of the valid keys: corrects guessed epochs, and drops keys that are no longer valid. Returns whether this node lacks
-    /// the newest key. Blocks while it writes.
+    /// Follows the record of the valid keys: corrects guessed epochs, and drops keys that are no longer valid. Returns whether this node
+    /// lacks the newest key. Blocks while it writes.
     ///
     /// # Errors
     /// As [`add`](Self::add).
@@ -225,7 +226,8 @@ impl Keys {
 
 /// Returns the keys under their recorded epochs.
 ///
-/// A key without a record is either invalid, or about to be recorded. The latter has a higher epoch than all others, or this node has lost them.
+/// A key without a record is either invalid, or about to be recorded. It is kept if its epoch is above all recorded epochs, or if this node
+/// lacks the newest recorded key.
 fn assign_recorded_epochs(keys: &KeysByEpoch, trust: &ClusterKeyRecord) -> KeysByEpoch {
     let recorded = |key: &ClusterKey| trust.find_epoch(&key.fingerprint().0);
     let mut sorted: KeysByEpoch = keys.values().filter_map(|key| Some((recorded(key)?, key.clone()))).collect();

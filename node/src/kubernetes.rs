@@ -1,4 +1,6 @@
 //! The API of Kubernetes, as far as a pod of a StatefulSet needs it: the number of pods, and the Secret with the cluster key.
+//!
+//! It uses the worker's client, and makes each request once. Retries and decisions are in `stateful_set`.
 
 use data_encoding::BASE64;
 use http::Method;

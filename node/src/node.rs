@@ -1,4 +1,8 @@
 //! Starts and stops a node.
+//!
+//! This is where files, sockets and threads are opened and handed to the services, so that the simulation can run the same services without
+//! them. The order of stopping matters: the worker leaves and leadership is handed over before the ports and the log close. Signals and
+//! exit codes are left to `main`.
 
 use crate::clock::{self, Clock};
 use crate::config::Config;
@@ -130,8 +134,8 @@ pub struct Node {
 }
 
 impl Node {
-    /// Opens the data folder, joins or bootstraps the cluster in the background, and serves. Returns before there is a leader. A node that gets
-    /// the cluster key from others waits for them first.
+    /// Opens the data folder, joins or bootstraps the cluster in the background, and serves. Returns before there is a leader. A node that
+    /// gets the cluster key from others waits for them first.
     ///
     /// # Errors
     /// The configuration, the data folder or an address cannot be used. The message says what to do.

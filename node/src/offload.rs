@@ -1,4 +1,6 @@
 //! Moves blocking work off the async threads.
+//!
+//! A long scan would otherwise delay every call that shares its thread.
 
 use crate::status;
 use sched_proto::v1::FailureKind;

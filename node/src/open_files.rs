@@ -1,4 +1,6 @@
 //! The limit of open files. Sockets of callers must not use it up: a node that cannot open a file of its tables stops.
+//!
+//! So the node raises the limit at its start, keeps a reserve for files, and derives the limit of connections from the rest.
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
@@ -13,7 +15,7 @@ pub fn raise_limit() {
     let wanted = maximum.map_or(SOFT_LIMIT_TARGET, |maximum| maximum.min(SOFT_LIMIT_TARGET));
     if current.is_some_and(|current| current < wanted) {
         let current = Some(wanted);
-        // `Sockets::within_limit` reports a limit that stays too low.
+        // `SocketLimits::from_rlimit` reports a limit that stays too low.
         let _ = setrlimit(Resource::Nofile, Rlimit { current, maximum });
     }
 }

@@ -1,4 +1,6 @@
 //! Caches the compiled schedules of tasks that fire often.
+//!
+//! Without the cache, the ticker would read and compile a task's definition at each occurrence.
 
 use sched_core::ids::TaskId;
 use sched_core::schedule::Recurrence;

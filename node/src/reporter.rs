@@ -1,5 +1,8 @@
-//! Each node reports to the leader its own events: refused calls and backups for the audit log, tokens that were used, and which cluster
+//! Each node reports to the leader its own events: rejected calls and backups for the audit log, tokens that were used, and which cluster
 //! key it has stored.
+//!
+//! Only the leader can write to the log. Rejected calls are collected for a minute, so that a flood of them costs few entries. A node that
+//! stops loses what it has not reported yet.
 
 use crate::auth::{Authenticator, Caller, internal_request};
 use crate::shared::SharedNodeState;
@@ -16,14 +19,14 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Refused calls and used tokens.
+/// Rejected calls and used tokens.
 type UsageReport = (Vec<Refusal>, Vec<u64>);
 
 /// Interval between checks of the cluster keys. It delays the end of a rotation.
 const KEY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Interval between reports of refused calls and used tokens. Refused calls within it share a line of the audit log.
+/// Interval between reports of rejected calls and used tokens. Rejected calls within it share a line of the audit log.
 const USAGE_REPORT_INTERVAL: Duration = Duration::from_secs(60);
-/// Timeout for the leader's answer.
+/// Timeout for the leader's reply.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Reports to the leader, whichever node that is, until it is aborted.
@@ -33,7 +36,7 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
     let mut notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
     loop {
         sleep(KEY_CHECK_INTERVAL).await;
-        // Notes that could not be delivered are kept until they are, so an unreachable leader costs no memory.
+        // Take new notes only after the previous ones were delivered, so that reports do not pile up while the leader is unreachable.
         if notes == UsageReport::default() && Instant::now() >= notes_at {
             notes_at = Instant::now() + USAGE_REPORT_INTERVAL;
             notes = auth.usage().take();
@@ -58,7 +61,7 @@ pub(crate) async fn run(auth: Arc<Authenticator>) {
 }
 
 /// Writes a backup to the audit log, and waits for that. A backup must be possible without a quorum: the wait then ends, and the report is
-/// repeated as long as this node runs. A lost answer can lead to a second line.
+/// repeated as long as this node runs. A lost reply can lead to a second line.
 pub(crate) async fn report_backup(shared: &Arc<SharedNodeState>, caller: &Caller, call: &BackupRequest) {
     let content = match (call.without_key, call.passphrase.is_empty()) {
         (true, _) => "state without cluster key",

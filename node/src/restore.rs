@@ -162,7 +162,7 @@ async fn populate_data_dir(
 /// Returns the log index at which a cluster begins that is restored now: the time in microseconds.
 ///
 /// No log grows by an entry per microsecond. So the index is larger than all indexes of the old cluster, which may have continued since the
-/// backup, and of clusters restored before. Attempt tokens contain it: they never repeat, and a system that compares them refuses the old
+/// backup, and of clusters restored before. Attempt tokens contain it: they never repeat, and a system that compares them rejects the old
 /// cluster.
 fn restored_cluster_first_log_index(now: Timestamp) -> u64 {
     u64::try_from(now.as_millis()).unwrap_or(0).saturating_mul(1000)
@@ -317,7 +317,7 @@ impl Backup {
         Ok(())
     }
 
-    /// Reads all files in pieces, and calls `each` with the file, the offset and the bytes. An empty file has one piece.
+    /// Reads all files in chunks, and calls `each` with the file, the offset and the bytes. An empty file has one chunk.
     fn for_each_chunk(
         &mut self,
         mut each: impl FnMut(&ManifestFile, u64, &[u8]) -> Result<(), RestoreError>,

@@ -1,7 +1,7 @@
 //! Checks of tasks and their notifications against the rules of namespaces.
 //!
-//! The leader checks a task when it is submitted or updated, and again at each start, because the rules may be newer. Notifications are checked
-//! whenever one is sent.
+//! The leader checks a task when it is submitted or updated, and again at each start, because the rules may be newer. Notifications are
+//! checked whenever one is sent.
 
 use reqwest::Url;
 use sched_core::Rejection;

@@ -1,7 +1,7 @@
 //! Encrypts and decrypts secrets: AES-256-GCM, with its own key for each value.
 //!
-//! The key is derived from the cluster key, a random salt, and the secret's namespace, name and version. So no key encrypts two values, and a
-//! ciphertext opens only in its own place. The leader opens a secret only for the worker that has the attempt.
+//! The key is derived from the cluster key, a random salt, and the secret's namespace, name and version. So no key encrypts two values, and
+//! a ciphertext opens only under its own id. The leader opens a secret only for the worker that has the attempt.
 
 use crate::keys::Keys;
 use reqwest::Url;
@@ -12,7 +12,7 @@ use sched_trust::ClusterKey;
 use std::sync::Arc;
 use zeroize::Zeroizing;
 
-/// The place of a value.
+/// Identifies one version of a secret. A value can be decrypted only under the id that it was encrypted for.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SecretId<'a> {
     pub(crate) namespace: &'a str,
@@ -21,7 +21,7 @@ pub(crate) struct SecretId<'a> {
 }
 
 impl<'a> SecretId<'a> {
-    /// Returns the place of an identity provider's client secret.
+    /// Returns the id of an identity provider's client secret.
     pub(crate) fn of_provider(name: &'a str, version: u64) -> Self {
         Self { namespace: Provider::SECRET_NAMESPACE, name, version }
     }
@@ -53,7 +53,7 @@ pub(crate) fn encrypt(
     Some(EncryptedValue { epoch, salt, ciphertext })
 }
 
-/// Decrypts a value. Returns `None` if it was encrypted with another key, or for another place.
+/// Decrypts a value. Returns `None` if it was encrypted with another key, or for another id.
 pub(crate) fn decrypt(
     cluster: &ClusterKey,
     place: SecretId<'_>,
@@ -100,7 +100,7 @@ pub(crate) fn parse_host(entry: &str) -> Result<Url, Rejection> {
     })
 }
 
-/// Whether a secret with these hosts may go to an address. Scheme and port count, because the network reads plain HTTP, and every user of
+/// Whether a secret with these hosts may go to a URL. Scheme and port count, because the network reads plain HTTP, and every user of
 /// a host can listen on another port.
 pub(crate) fn may_send_to(hosts: &AllowList, address: &str) -> bool {
     let Some(entries) = hosts.names() else { return true };

@@ -1,4 +1,7 @@
 //! `schednode setup`: makes a machine with the package a member of a new cluster, with a worker beside its node.
+//!
+//! It writes the settings of both services, starts them, and prints the command for the other members. It refuses to touch a node of
+//! another cluster, and does not add members to an existing cluster.
 
 use data_encoding::BASE64;
 use sched_trust::{ClusterKey, ClusterLogin, SavedClusterLogins, paths, replace_private_file};

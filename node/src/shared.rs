@@ -1,4 +1,7 @@
 //! State shared by all parts of the node.
+//!
+//! The replica, the clock and the keys live as long as the node, and are the lowest layer: nothing here knows the API or the leader's
+//! duties. What lasts only for one term is in `leader`. A storage fault stops the process, because the other members still have sound data.
 
 use crate::channels::Channels;
 use crate::clock::Clock;
@@ -28,7 +31,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-/// How long a call waits for a majority's clocks to be compared after an election (retried every 200 ms). Clients wait longer for an answer
+/// How long a call waits for a majority's clocks to be compared after an election (retried every 200 ms). Clients wait longer for a reply
 /// (1.5 s), so they get the reason.
 const CLOCK_CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -53,9 +56,9 @@ pub(crate) struct SharedNodeState {
     pub(crate) has_caught_up: AtomicBool,
     /// The fault that keeps this node's own worker from taking runs, with advice. It stays until the node restarts.
     pub(crate) worker_fault: OnceLock<String>,
-    /// Set if this node is a pod of one.
+    /// The StatefulSet of this node, if it runs as a pod.
     pub(crate) stateful_set: OnceLock<Arc<crate::stateful_set::StatefulSet>>,
-    /// Absent in the simulation, where consensus has no thread of its own.
+    /// Measures stalls of the consensus thread. It is unset in the simulation, which has no such thread.
     pub(crate) holds: OnceLock<Arc<crate::consensus::StallMonitor>>,
 }
 

@@ -1,9 +1,9 @@
 //! Shares of the pools that namespaces have in common: slots, outgoing requests, waiting calls.
 //!
-//! [`Shares`] counts the places of each holder. Two rules use the counts:
+//! [`Shares`] counts the permits of each key. Two rules use the counts:
 //!
-//! - **Fewest first.** The next place goes to the holder that has fewest, and among equals to the one whose last turn is longest ago.
-//! - **Room for others.** A holder gets a place only while it has fewer than are free. Alone it gets half of the pool, a second one half of
+//! - **Fewest first.** The next permit goes to the key that has fewest, and among equals to the one whose last turn is longest ago.
+//! - **Room for others.** A key gets a permit only while it has fewer than are free. Alone it gets half of the pool, a second one half of
 //!   the rest, and so on. Slots are exempt: they are too valuable to stay idle.
 //!
 //! The counts are in memory, so a new leader begins them anew.
@@ -13,7 +13,7 @@ use sched_core::hash::identity_hash;
 use std::collections::HashMap;
 use std::sync::Arc;
 
-/// Holders without a place whose last turn is remembered: as many namespaces as can have rules.
+/// Number of keys without permits whose last turn is remembered. It equals the number of namespaces that can have rules.
 const IDLE_KEYS_MAX: usize = sched_core::limits::NAMESPACES_MAX as usize;
 
 /// A namespace, a token or a receiver, as a hash.
@@ -26,25 +26,25 @@ impl QuotaKey {
     }
 }
 
-/// Places and last turn of a holder. The lowest standing comes first.
+/// The number of permits of a key, and when it last got one. The key with the lowest standing is served first.
 pub(crate) type Standing = (usize, u64);
 
-/// A place in a pool. It counts for its holder and for the pool until it is dropped.
+/// A permit in a pool. It counts for its key and for the pool until it is dropped.
 pub(crate) struct Permit {
     _counts: [Arc<()>; 2],
 }
 
-/// The places in use of one pool.
+/// The permits in use of one pool.
 #[derive(Default)]
 pub(crate) struct Shares {
-    /// Count and last turn. Each place is a further reference to the count.
+    /// For each key, a reference count of its permits, and the turn at which it last got one.
     keys: HashMap<QuotaKey, (Arc<()>, u64)>,
     all: Arc<()>,
     turns: u64,
 }
 
 impl Shares {
-    /// Gives a place to a holder.
+    /// Gives a permit to a key.
     pub(crate) fn take(&mut self, key: QuotaKey) -> Permit {
         if self.keys.len() > 2 * self.total() + IDLE_KEYS_MAX {
             self.keys.retain(|_, (count, _)| Arc::strong_count(count) > 1);
@@ -64,7 +64,7 @@ impl Shares {
         self.standing(key).0
     }
 
-    /// Whether a holder has fewer places than are free. The pool has twice the `share` that a holder gets when it is alone.
+    /// Whether a key has fewer permits than are free. The pool has twice the `share` that a key gets when it is alone.
     pub(crate) fn has_room_for(&self, key: QuotaKey, share: usize) -> bool {
         self.held_by(key) + self.total() < share.saturating_mul(2)
     }
@@ -74,14 +74,14 @@ impl Shares {
     }
 }
 
-/// A pool for calls, which are refused beyond their share.
+/// A pool for calls, which are rejected beyond their share.
 pub(crate) struct Pool {
     share: usize,
     shares: Mutex<Shares>,
 }
 
 impl Pool {
-    /// Returns a pool in which a holder that is alone gets `share` places.
+    /// Returns a pool in which a key that is alone gets `share` permits.
     pub(crate) fn new(share: usize) -> Self {
         let shares = Mutex::default();
         Self { share, shares }

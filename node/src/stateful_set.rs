@@ -109,7 +109,7 @@ impl StatefulSet {
     /// Waits for the removal of this node, if the set has shrunk below it. A set without pods keeps its members.
     pub(crate) async fn leave_if_scaled_down(&self, replica: &Replica) {
         let removed = async {
-            // No answer means unknown. The first pod is the last to go, so it need not ask.
+            // Ask Kubernetes until it responds. Pod 0 need not ask, because it is never removed.
             if self.ordinal > 0
                 && (1..=self.ordinal).contains(&retry_until_ok("the number of pods", || self.replicas()).await)
             {

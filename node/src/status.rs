@@ -1,4 +1,6 @@
-//! Converts rejects and failures into gRPC statuses for clients.
+//! Converts rejections and failures into gRPC statuses for clients.
+//!
+//! Each status carries a typed failure, from which a client decides whether to retry and where.
 
 use sched_core::Rejection;
 use sched_proto::convert;
@@ -6,7 +8,7 @@ use sched_proto::v1::{Failure, FailureKind};
 use sched_raft::{ProposeError, RaftError};
 use tonic::Status;
 
-/// The failure of a call. `?` makes one of a reject, of a failed proposal, and of a status.
+/// The failure of a call. `?` makes one of a rejection, of a failed proposal, and of a status.
 #[derive(Debug)]
 pub(crate) struct ApiError(pub(crate) Status);
 
@@ -71,7 +73,7 @@ pub(crate) fn no_quorum(e: &ProposeError) -> Status {
     }
 }
 
-/// Returns the status for a reject.
+/// Returns the status for a rejection.
 pub(crate) fn from_reject(reject: &Rejection) -> Status {
     convert::reject_status(reject)
 }

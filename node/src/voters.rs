@@ -1,4 +1,6 @@
 //! Rules for the set of voters, which operators and the leader's own changes both follow.
+//!
+//! They keep a change from costing the quorum or slowing down writes. The functions only check; their callers make the change.
 
 use sched_core::{NodeId, Rejection};
 use sched_raft::Member;

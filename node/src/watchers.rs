@@ -1,4 +1,6 @@
 //! Watchers of tasks, runs and access records. Every node has them; the effects of applied commands wake them, without polling.
+//!
+//! A wake-up carries no data: the watcher reads the tables again. So after missed effects it is enough to wake everyone.
 
 use parking_lot::Mutex;
 use sched_core::LeaderHint;

@@ -1,7 +1,7 @@
 //! `Apply`: creates a task, changes it, or leaves it alone. Files, `PUT`, `PATCH` and the dashboard's editor all end here.
 //!
 //! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
-//! of the tables that is thrown away, so it refuses what the real call refuses.
+//! of the tables that is thrown away, so it rejects what the real call rejects.
 
 use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, apply_to_staged_tables, key_reused_error, load_task};
 use super::idempotency::RequestContext;
@@ -25,12 +25,12 @@ use sched_proto::v1::apply_request::Definition;
 use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
 use sched_raft::ProposeError;
 
-/// What a call comes down to.
+/// The commands that an `Apply` call needs, and its expected result.
 pub(super) struct ApplyPlan {
     pub(super) result: ApplyResult,
     /// The parts of the definition that differ.
     changed: Vec<String>,
-    /// The last one carries the request key.
+    /// The commands to propose. The last command carries the request key.
     pub(super) items: Vec<CommandWithOrigin>,
 }
 
@@ -38,7 +38,7 @@ pub(super) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
     let context = api.take_request_key(&mut call)?;
     for _ in 0..TRIES_ON_CONFLICT_MAX {
         api.read_barrier().await?;
-        // Before any precondition: the first request has changed their subject.
+        // Recognize a repeated request before checking preconditions: its first execution changed the task, so they would fail now.
         if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
             let first_call = stored.call;
             let reply = stored.into_matching_reply(first_call, context.content)?;
@@ -53,7 +53,7 @@ pub(super) async fn apply_task_definition(api: &CallerApi, mut call: ApplyReques
         let outcome = api.propose(origin::current(), plan.items).await.pop();
         match outcome.unwrap_or(Err(ProposeError::Stopped)) {
             Ok(reply) => return build_apply_reply(api, &reply, is_created, plan.changed).await,
-            // Another change was faster. The next plan decides.
+            // A concurrent change came first, so plan again.
             Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
             Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}
             Err(error) => return Err(error.into()),
@@ -145,19 +145,20 @@ async fn load_requested_and_stored_task(
     Ok((wanted, stored))
 }
 
-/// Keeps files and unique tasks apart: such a task is forgotten after its end, so its file would run it again. Returns the task to change.
+/// Returns the stored task to change. Rejects the creation of a unique task: it is forgotten after its end, so applying the same file again
+/// would run it again.
 fn exclude_unique_tasks(
     call: &ApplyRequest,
     wanted: &TaskSpec,
     stored: Option<TaskSnapshot>,
 ) -> Result<Option<TaskSnapshot>, Rejection> {
     let is_unique = wanted.is_unique();
-    // It keeps its name only until another task asks for it.
+    // A unique task that has ended gives up its name to the next task that wants the name.
     let has_freed_name =
         |stored: &TaskSnapshot| stored.status.policy.if_exists.is_some() && stored.status.state.is_ended();
     let is_by_id = matches!(call.task, Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(_)) }));
     match stored.filter(|stored| is_by_id || !has_freed_name(stored)) {
-        // The dry run of a `Submit`.
+        // This call is the dry run of a `Submit`, which may create a unique task.
         _ if is_unique && call.dry_run && call.generation == Some(0) => Ok(None),
         None if is_unique => Err(Rejection::invalid(
             "policy.if_exists",
@@ -183,7 +184,7 @@ fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Re
     .into())
 }
 
-/// Whether a task has ended with the tasks that it followed, and there are runs to follow again.
+/// Whether a downstream task has ended along with its upstream tasks, and its new definition names an upstream task that can still run.
 fn has_ended_but_has_live_parents(
     stored: &TaskSnapshot,
     wanted: &TaskSpec,
@@ -207,7 +208,7 @@ fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
     call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
 }
 
-/// Lets a dry run pass over parents that do not exist yet.
+/// Removes the upstream tasks that a dry run has only pretended to create.
 fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
     if let Schedule::After { parents, .. } = &mut spec.schedule {
         parents.retain(|parent| !is_created_before(call, parent));
@@ -230,8 +231,8 @@ async fn submit_command(
     Ok(api.compute(work).await??)
 }
 
-/// Returns the `Update` of a task, and the parts that it changes. An equal task gets one too, so that the answer is remembered: a
-/// repetition must not undo what others change meanwhile.
+/// Returns the `Update` of a task, and the parts that it changes. An unchanged task gets a command too, so that the reply is stored: a
+/// repeated request must not undo what others have changed meanwhile.
 async fn update_command(
     api: &CallerApi,
     context: &RequestContext,
@@ -263,7 +264,7 @@ async fn update_command(
     Ok((command, changed.into_iter().map(str::to_owned).collect()))
 }
 
-/// Turns the reply to a command into that of the call.
+/// Builds the reply of the `Apply` call from the reply to its last command.
 async fn build_apply_reply(
     api: &CallerApi,
     reply: &Reply,

@@ -28,9 +28,9 @@ use tonic::Code;
 
 /// Label of an application's workers and tasks.
 const APP_LABEL: &str = "app";
-/// Label of its workers that stands for their periodic tasks.
+/// Label that says which version of the periodic tasks a worker has.
 const VERSION_LABEL: &str = "app-version";
-/// Tasks with the application's prefix that are read: its old and its new ones, and room for others.
+/// Maximum number of tasks read whose names have the application's prefix. It allows for old, new and unrelated tasks.
 const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
 /// Workers of other versions that a reply names.
 const NAMED_WORKERS_MAX: usize = 10;
@@ -52,7 +52,7 @@ pub(super) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
             return Ok(ApplyAppReply { waiting_for, ..ApplyAppReply::default() });
         }
         match rehearse_and_propose(api, items, now).await {
-            // Another replica may have been faster. The next plan decides.
+            // Another worker of the application may have made the change first, so plan again.
             Err(ApiError(status))
                 if matches!(status.code(), Code::Aborted | Code::AlreadyExists | Code::FailedPrecondition)
                     && tries.next().is_some() => {}
@@ -61,7 +61,7 @@ pub(super) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Res
     }
 }
 
-/// Returns the names of the tasks.
+/// Validates the tasks, gives them the application's label, and returns their names.
 fn check_and_label_tasks(call: &mut ApplyAppRequest) -> Result<BTreeSet<String>, Rejection> {
     validate::validate_name("namespace", &call.namespace)?;
     validate::validate_name("app", &call.app)?;
@@ -80,7 +80,7 @@ fn check_and_label_tasks(call: &mut ApplyAppRequest) -> Result<BTreeSet<String>,
         if namespace_or_default(task.namespace.clone()) != call.namespace {
             return invalid("namespace", &format!("{:?}, as in the call", call.namespace));
         }
-        // A task that runs once would run again after retention has deleted it.
+        // Only periodic tasks are allowed: a one-time task would be created and run again after retention has deleted it.
         let form = task.schedule.as_ref().and_then(|schedule| schedule.form.as_ref());
         if !matches!(form, Some(Form::Cron(_) | Form::Every(_) | Form::Rrule(_))) {
             return invalid("schedule", "cron, every or rrule");
@@ -109,7 +109,7 @@ async fn plan_changes(
         items.extend(plan.items);
     }
     let view = api.replica.view();
-    // During a shutdown, each call would add the same operations to the spool.
+    // Dequeue nothing during a shutdown: each call would add the same operations to the spool.
     if state::read_counters_and_flags(&view).or_stop().shutdown.is_none() {
         for (id, name) in
             find_stored_tasks(&view, call).or_stop()?.into_iter().filter(|(_, name)| !names.contains(name))
@@ -143,8 +143,8 @@ fn find_stored_tasks(view: &impl View, call: &ApplyAppRequest) -> Result<Result<
     Ok(Ok(found))
 }
 
-/// Reads the sessions of the tables, not the connections: after an election, the first worker to return is not the only one.
-/// Workers choose their labels, so only those count that may change the tasks anyway.
+/// Returns the application's workers that have another version. It reads the stored sessions, because after an election not all workers
+/// have reconnected yet. Any worker can claim a label, so only workers with the right to change the tasks count.
 fn find_workers_of_other_versions(view: &impl View, call: &ApplyAppRequest) -> Result<Vec<String>, StorageFault> {
     let is_other = |session: &Session| {
         !session.closing

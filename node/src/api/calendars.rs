@@ -1,6 +1,6 @@
 //! Calendars. The leader sets and deletes them; any node can read them.
 //!
-//! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong address.
+//! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong URL.
 
 use super::changes::key_reused_error;
 use super::{ApiContext, CallerApi, redact};
@@ -28,7 +28,7 @@ use std::sync::LazyLock;
 
 /// Maximum number of a calendar's users in a reply.
 const LISTED_CALENDAR_USERS_MAX: usize = 100;
-/// Sources that the calls of one namespace read at the same time, each of up to 16 MiB.
+/// Maximum number of calendar sources that one namespace may fetch at the same time. Each has up to 16 MiB.
 const CONCURRENT_FETCHES_MAX: usize = 4;
 
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
@@ -56,7 +56,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result
     build_set_reply(api, &namespace, &name, &reply, warnings)
 }
 
-/// Returns the answer to a change. The calendar may have changed again since.
+/// Returns the reply to a change. The calendar may have changed again since.
 fn build_set_reply(
     api: &ApiContext,
     namespace: &str,

@@ -64,7 +64,7 @@ pub(super) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) ->
             reply.changed.push(run);
             continue;
         };
-        // A failure that may pass ends the call. Nothing is lost: the same call under the same key continues.
+        // A temporary failure ends the whole call. The client can continue by repeating the call with the same request key.
         let failure = failure_from_status(&status).filter(|failure| !is_retryable(failure.kind())).ok_or(status)?;
         reply.rejected.push(v1::RejectedRun { run: Some(run), failure: Some(failure) });
     }

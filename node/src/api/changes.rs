@@ -29,7 +29,7 @@ use sched_proto::v1::{
 };
 use sched_raft::ProposeError;
 
-/// Attempts to compute a change while the task keeps changing.
+/// How often to compute a change again when concurrent changes of the task conflict with it.
 pub(super) const TRIES_ON_CONFLICT_MAX: usize = 5;
 
 pub(super) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
@@ -314,7 +314,7 @@ fn build_move_command(
         }
     };
     task.spec.schedule = schedule.clone();
-    // The task keeps its settled policies. They are no defaults: its lists would be added to them again.
+    // Validate against empty defaults. With the task's own policy as the defaults, the entries of its lists would be added twice.
     validate::validate_task_spec(&task.spec, &Policy::default())?;
     let recurrence = compile_schedule(&task.spec, zones)?;
     // `apply` rejects the change if the task has ended or changed by then.
@@ -389,7 +389,7 @@ pub(super) fn apply_to_staged_tables(
     items: Vec<CommandWithOrigin>,
 ) -> Result<Reply, ApiError> {
     let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
-    // Any position will do: it only names attempts and lines of the audit log.
+    // Any log position will do: it is only used to name attempts and lines of the audit log.
     let outcomes = apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
     match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
         Some(reply) => Ok(reply?),

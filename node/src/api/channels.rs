@@ -16,7 +16,7 @@ use sched_core::tables::View;
 use sched_proto::v1;
 
 pub(super) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Result<v1::Channel, ApiError> {
-    // The hash of a request is stored, and would help to guess the address.
+    // Take the URL out before the request is hashed: the hash is stored, and would help to guess the URL.
     let address = std::mem::take(&mut call.address);
     let context = api.take_request_key(&mut call)?;
     api.caller.access.check_call(Call::SetChannel, None)?;

@@ -27,11 +27,11 @@ use tokio::time::timeout;
 use tonic::Status;
 use tonic::metadata::MetadataMap;
 
-/// Timeout for the leader's answer, which requires reading its tables.
+/// Timeout for the leader's reply, which requires reading its tables.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 /// Maximum number of records read. More would use too much of the leader's processor and memory.
 const CHECKED_RECORDS_MAX: u64 = 200_000;
-/// The same for a quick check, which the dashboard repeats after each change.
+/// Maximum number of records read by a quick check, which the dashboard repeats after each change.
 const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
 /// Runs that are ready for longer than this are reported.
 const READY_WAIT_MS_MAX: i64 = 60_000;

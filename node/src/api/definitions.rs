@@ -49,7 +49,7 @@ pub(super) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<T
     Ok(reads::complete_task_reply(api, TaskReply { warnings, ..reply }).await)
 }
 
-/// What the leader needs to know to settle a new definition.
+/// What the leader needs to know to validate and complete a new definition.
 #[derive(Clone)]
 pub(super) struct UpdateContext {
     /// Default policies.
@@ -95,7 +95,7 @@ impl UpdateContext {
             };
         }
         if spec == *stored {
-            // `apply` changes nothing, and remembers the answer.
+            // The definition is unchanged. Propose it anyway, so that `apply` stores the reply for a repeated request.
             return Ok(Command::Update {
                 task: TaskRef::Id(seen.id),
                 generation: call.generation,

@@ -79,7 +79,7 @@ async fn admit_and_route(
     let elsewhere = match place {
         AnsweredBy::AnyNode => None,
         AnsweredBy::Leader if api.is_leading() => None,
-        // Rare steps are boxed, because the state of each call is copied several times.
+        // Box the futures of rare steps. That keeps the future of every call small, which is copied several times.
         AnsweredBy::Leader => Box::pin(find_leader(api, request.headers().contains_key(FORWARDED_FOR))).await?,
     };
     match elsewhere {
@@ -128,7 +128,7 @@ async fn forward(
     let unknown = |text: String| status::failure(FailureKind::OutcomeUnknown, text);
     let address = leader.client_address;
     let channel = match request.extensions().get::<Call>() {
-        // Streams of workers last, and would use up those of the shared connection.
+        // A worker's stream stays open for long, so it gets its own connection. The shared connection allows only so many streams.
         Some(Call::Connect) => api.channels.connect_dedicated(&address),
         Some(Call::Poll) => api.channels.get_for_poll(&address),
         _ => api.channels.get(&address),

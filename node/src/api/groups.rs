@@ -11,7 +11,7 @@ use sched_core::tables::{GroupCapacity, Table, View, decode_record, keys};
 use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
 
-/// Answers `ListGroups`.
+/// Handles `ListGroups`.
 pub(super) async fn list(api: &CallerApi, call: ListGroupsRequest) -> Result<ListGroupsReply, Status> {
     let limit = page_size(call.limit)?;
     let (_, after) = decode_cursor(&call.cursor)?;

@@ -1,6 +1,7 @@
-//! The gRPC services, and the way of a call to them: gate, leader forwarding, service.
+//! The gRPC services, and the way of a call to them: authenticator, leader forwarding, service.
 //!
-//! These steps are plain function calls. As layers of a router, each would clone and box the services and futures behind it, for every call.
+//! These steps are plain function calls. As layers of a router, each would clone and box the services and futures behind it, for every
+//! call.
 
 use super::service::Handlers;
 use super::{ApiContext, forwarding};
@@ -52,7 +53,7 @@ impl Service {
     }
 }
 
-/// How the caller of a service is known.
+/// How the callers of a service are authenticated.
 #[derive(Clone, Copy)]
 pub(crate) enum AuthMode {
     /// By the token of each call.
@@ -123,7 +124,7 @@ impl GrpcServices {
         forwarding::dispatch(&self.api, &self.short, request, |request| self.call(service, request)).await
     }
 
-    /// Passes on the stream of a worker, which counts until the leader's side of it ends.
+    /// Forwards the stream of a worker to the leader. It counts against the limit of relays until the leader's response ends.
     async fn relay(&self, request: Request<Body>) -> Response<Body> {
         let Ok(permit) = self.relays.clone().try_acquire_owned() else {
             let problem = "this node passes on too many workers; let them reach the leader, or raise connections_max";
@@ -137,7 +138,7 @@ impl GrpcServices {
         response.map(|body| Body::new(body.map_frame(counted)))
     }
 
-    /// The generated services are always ready.
+    /// Passes a request to a service. There is no `poll_ready`, because the generated services are always ready.
     fn call(&self, service: Service, request: Request<Body>) -> BoxFuture<Response<Body>, Infallible> {
         match service {
             Service::Scheduler => self.scheduler.clone().call(request),

@@ -22,9 +22,9 @@ pub(super) struct RequestContext {
     pub(super) principal: Principal,
     address: Option<IpAddr>,
     trace: Option<TraceContext>,
-    /// Absent for the further steps of a call: only the first one is remembered.
+    /// The request key. If a call has several steps, only the first step has the key.
     pub(super) key: Option<RequestKey>,
-    /// Hash of the request without its key. A key belongs to one content.
+    /// Hash of the request without its key. It detects a key that is reused for a different request.
     pub(super) content: u64,
 }
 
@@ -32,7 +32,7 @@ impl RequestContext {
     /// Takes the request key out of a message.
     ///
     /// # Errors
-    /// There is no valid one.
+    /// The message has no valid request key.
     pub(super) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
@@ -43,7 +43,7 @@ impl RequestContext {
         })
     }
 
-    /// Returns the context of a call whose answer is not remembered.
+    /// Returns the context of a call whose reply is not remembered.
     pub(super) fn without_key(caller: &Caller) -> Self {
         Self { principal: caller.principal, address: caller.address, trace: caller.trace, key: None, content: 0 }
     }

@@ -31,7 +31,7 @@ const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Time after which a search returns what it has found.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
-/// Records without a match that a search always reads, so that a slow moment does not cut the answers of small clusters.
+/// A search reads at least this many non-matching records before it may time out, so that small clusters always get complete pages.
 const SEARCHED_RECORDS_MIN: usize = 256;
 
 pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
@@ -128,9 +128,9 @@ struct RunFilter {
     states: Vec<RunState>,
     /// Runs that were due at this time or later.
     since: Option<Timestamp>,
-    /// Runs that were due before.
+    /// Runs that were due before this time.
     until: Option<Timestamp>,
-    /// Their tasks.
+    /// Filter for the tasks of the runs.
     tasks: Filter,
     /// Worker of the newest attempt; empty for any.
     worker: String,
@@ -140,7 +140,7 @@ struct RunFilter {
 }
 
 impl RunFilter {
-    /// Whether the list has children. Usually their parent stands for them, but it has no worker and is never LOST.
+    /// Whether child runs are listed. Usually only their parent is, but a filter for a worker or for LOST can match only children.
     fn includes_children(&self) -> bool {
         self.parent.is_some() || !self.worker.is_empty() || self.states == [RunState::Lost]
     }
@@ -181,7 +181,7 @@ fn scan_latest_runs(
     use RunState::{Assigned, Failed, Finished, Lost, Pending, Running, Terminated};
     let wants = |of: &[RunState]| states.is_empty() || states.iter().any(|state| of.contains(state));
     let meta = state::read_counters_and_flags(view)?;
-    // They must be found among any number of runs that wait.
+    // If pending runs are not wanted, read the small indexes of runs at workers, so that a long backlog cannot hide those runs.
     let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READS_PER_PAGE_MAX as u64;
     let mut found = match only_held && wants(&[Assigned, Running, Lost]) {
         true => scan_runs_held_by_worker(view, (oldest, below))?,
@@ -396,7 +396,7 @@ fn list_all_runs(
     Ok(ListRunsReply { runs: page.items, cursor })
 }
 
-/// Returns what runs show of their task, unless the filter leaves it out. Of a deleted task, nothing is known.
+/// Returns the details of a task that are shown with its runs, or `None` if the filter excludes the task. A deleted task has empty details.
 fn task_info(view: &impl View, id: TaskId, filter: &Filter) -> Result<Option<RunTaskInfo>, StorageFault> {
     Ok(match state::task(view, id)? {
         Some(task) if !filter.matches(&task) => None,

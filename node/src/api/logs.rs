@@ -27,7 +27,7 @@ use tonic::Status;
 
 /// How long a worker waits for more output before it answers.
 const NEW_OUTPUT_WAIT_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for a worker's answer, in addition to that wait.
+/// Timeout for a worker's reply, in addition to that wait.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before a busy or absent worker is asked again.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -86,7 +86,7 @@ pub(super) async fn stream_attempt_output(
 
 struct Reader {
     api: CallerApi,
-    /// What the caller may see. The gate ends the stream when the caller loses the right to it.
+    /// What the caller may see. The authenticator ends the stream when the caller loses the right to it.
     access: Access,
     id: RunId,
     /// Attempt number; 0 means the newest.
@@ -95,13 +95,13 @@ struct Reader {
     tx: Sender,
 }
 
-/// A piece of output, from the worker or from the run's record.
+/// A chunk of output, from the worker or from the run's record.
 enum OutputPiece {
     Chunk(OutputChunk),
     /// The worker has no output, or is out of reach. This is what the run's record has of it.
     Record {
         output: Bytes,
-        /// It is the end of a longer output, or nothing.
+        /// Whether `output` may be incomplete: it is empty, or only the end of a longer output.
         tail_only: bool,
     },
     /// No output yet.
@@ -142,7 +142,8 @@ impl Reader {
         }
     }
 
-    /// Sends the last bytes, then continues if following. It jumps there if the worker tells the size; others keep little output.
+    /// Sends the last bytes, then continues if following. If the worker reports the output's size, earlier bytes are skipped. Workers that
+    /// report no size keep little output, so all of it is read.
     async fn send_tail(&self, bytes: u64) -> Result<(), Status> {
         let attempt = self.wait_for_attempt().await?;
         let (mut offset, mut kept, mut ended) = (0, VecDeque::new(), attempt == 0);
@@ -150,7 +151,7 @@ impl Reader {
         while !ended {
             match self.read(attempt, offset, false).await? {
                 OutputPiece::Chunk(chunk) => {
-                    // Later sizes do not count, because a fast writer would never be caught up with.
+                    // Use only the first reported size. Otherwise this loop would never catch up with a run that writes fast.
                     let size = *first_size.get_or_insert(chunk.size);
                     let end = chunk.offset.max(offset).saturating_add(chunk.data.len() as u64);
                     offset = chunk.next_offset.max(end).max(size.saturating_sub(bytes));
@@ -236,7 +237,7 @@ impl Reader {
         }
     }
 
-    /// Reads a piece at an offset. With `wait`, waits until there is one.
+    /// Reads a chunk at an offset. With `wait`, waits until there is one.
     async fn read(&self, attempt: u32, offset: u64, wait: bool) -> Result<OutputPiece, Status> {
         let mut absent = Duration::ZERO;
         loop {
@@ -313,7 +314,7 @@ impl Reader {
         };
         let answer = timeout(wait + ANSWER_TIMEOUT, link.request_output(&run.namespace, request)).await;
         let mut chunk = answer.map_err(|_| OutputError::Unreachable)??;
-        // Truncate answers that are larger than requested, to limit the size of the reader's messages.
+        // Truncate replies that are larger than requested, to limit the size of the reader's messages.
         if chunk.data.len() > LOGS_CHUNK_BYTES_MAX {
             chunk.data.truncate(LOGS_CHUNK_BYTES_MAX);
             chunk.next_offset = chunk.offset + chunk.data.len() as u64;
@@ -339,7 +340,7 @@ fn drop_output_before(chunks: &mut VecDeque<OutputChunk>, offset: u64) {
     }
 }
 
-/// Returns the session with the journal of an attempt. The worker's name would not do: another token can have it by now.
+/// Returns the session whose journal has an attempt. The lookup is not by worker name, because another token may use that name by now.
 fn find_session_with_output(view: &impl View, run: &Run, attempt: u32) -> Option<SessionId> {
     let journal = Key::Journal(find_attempt(run, attempt)?.journal);
     let id = read_record(view, &journal).or_stop()?;

@@ -36,7 +36,7 @@ impl Maintenance for Handlers {
             backup::open_backup_stream(&self.api.shared, caller.clone(), call, is_forwarded(&metadata)).await?;
         let chunks = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, chunks);
         Ok(Response::new(Box::pin(chunks.map(move |chunk| {
-            // Held until the last piece is sent.
+            // Held until the last chunk is sent.
             let _ = (&permit, &only);
             chunk
         }))))

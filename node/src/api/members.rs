@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for an answer.
+/// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for a reply.
 const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Interval of checks for members; heartbeats are as frequent.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -36,7 +36,7 @@ struct MembershipPlan {
 /// The change would cost the quorum or is invalid, or this node no longer leads. In the last case the client repeats the call at the new
 /// leader.
 pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersRequest) -> Result<(), ApiError> {
-    // A change of members is no command, so `apply` does not decide about it.
+    // Authorize here: a membership change is not a command, so `apply` never checks it.
     api.caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
     let change = call.change.ok_or_else(|| {
         status::invalid_field("change", "none; expected promote, demote, remove, replace or hand_over")
@@ -65,7 +65,7 @@ pub(super) async fn change_membership(api: &CallerApi, call: ChangeMembersReques
     if let Some(voters) = steps.voters {
         let voters = voters.into_iter().collect();
         if matches!(change, Change::Replace(_)) {
-            // One change. Between two, a repeated call would look like one with swapped nodes.
+            // Replace in a single change. After only half of it, a repeated call would look as if the operator had swapped the arguments.
             return Ok(replica.replace_voters(voters).await?);
         }
         replica.change_voters(voters).await?;
@@ -154,7 +154,7 @@ fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) ->
     let old = match find_member(members, old) {
         Ok(old) if old.node != new.node => old,
         Err(unknown) if !new.voter => return Err(unknown),
-        // A repeated call, or one that `steps` rejects.
+        // Either the call is repeated, or `plan_change` rejects it.
         _ => return Ok(()),
     };
     let (leaves, votes) = (&old.name, &new.name);

@@ -21,17 +21,17 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tonic::Status;
 
-/// Records of past minutes that there can be.
+/// Maximum number of stored records of past minutes.
 const PAST_MINUTES_MAX: usize = (RETENTION_MS / MINUTE_MS) as usize + 2;
-/// Up to this number, all tasks are looked at.
+/// Up to this number of tasks, the forecast reads all of them.
 const FULL_SCAN_TASKS_MAX: u64 = 10_000;
-/// Tasks looked at when there are more.
+/// Size of the sample that the forecast reads if there are more tasks.
 const SAMPLE_SIZE: u64 = 2000;
-/// Tasks are looked at in this many passes over the ids, so that those seen until time is up are an even sample.
+/// Tasks are read in this many interleaved passes, so that the sample is still even if time runs out.
 const SAMPLE_PASSES: usize = 16;
-/// Time for looking at tasks. The rest is estimated.
+/// Time limit for reading tasks. The starts of the remaining tasks are estimated.
 const FORECAST_TIME_MAX: Duration = Duration::from_millis(200);
-/// Starts that a full scan counts however long it takes, so that a busy machine does not turn the figures of few tasks into estimates.
+/// A full scan ignores the time limit until it has counted this many starts, so that small clusters get exact figures on a busy machine.
 const COUNTED_STARTS_MIN: usize = 200_000;
 /// Starts of one task that are counted one by one. Denser ones are assumed to go on at the same rate.
 const COUNTED_STARTS_PER_TASK_MAX: usize = 1500;
@@ -56,7 +56,7 @@ struct ExpectedStarts {
     estimated: bool,
 }
 
-/// Answers `Minutes`.
+/// Handles `Minutes`.
 pub(super) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) -> Result<MinutesReply, Status> {
     let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let (view, _) = api.read(Call::Minutes).await?;
@@ -136,7 +136,7 @@ fn compute_expected_starts(
                 break;
             }
             seen += 1;
-            // Most tasks are out of the range, and need no further look.
+            // Most tasks are not due within the range, so their definitions need not be read.
             if status.pause.is_none() && !matches!(status.next, NextRun::At(at) if at < to) {
                 continue;
             }

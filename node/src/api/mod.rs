@@ -1,4 +1,8 @@
 //! The gRPC API: one file of handlers for each resource, and leader forwarding.
+//!
+//! A handler that reads waits until this node is up to date, and then reads one view of the tables. A handler that changes something runs
+//! on the leader: it validates, computes what depends on clocks or time zones, and proposes a command. HTTP and the dashboard make the same
+//! calls, so each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
 
 mod access;
 mod apply;

@@ -27,7 +27,7 @@ use tonic::{Request, Status};
 
 /// Metadata with the caller's token and address.
 const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
-/// Timeout for the leader's answer, and for a quorum's. It is short enough for this node to answer in time without them.
+/// Timeout for the leader's reply, and for a quorum's. It is short enough for this node to answer in time without them.
 const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
 
 /// Returns a connection to the leader, if that is another node and the call was not forwarded.

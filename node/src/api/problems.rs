@@ -19,7 +19,7 @@ use sched_core::{Rejection, StorageFault, validate};
 use sched_proto::v1::{self, StatusReply};
 use std::cmp::Reverse;
 
-/// Problems of each kind in the list.
+/// Maximum number of listed problems of each kind.
 const LISTED_PER_KIND_MAX: usize = 100;
 /// Problems of each kind and namespace that are read for a caller with access to some tasks.
 const FILTERED_PER_KIND_MAX: usize = 1000;
@@ -58,8 +58,8 @@ pub(super) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Pro
     Ok((listed, omitted))
 }
 
-/// Whether current findings take the place of a stored problem. The leader can examine everything, so an alarm for which it has no finding
-/// is over. Other nodes know less, and repeat such an alarm.
+/// Whether a stored alarm is left out in favour of the current findings. The leader sees every fault, so it always uses its findings. Other
+/// nodes know less, and show the alarm unless they have the same finding.
 pub(super) fn is_superseded(api: &ApiContext, problem: &Problem, findings: &[Finding]) -> bool {
     problem.id.kind == ProblemKind::Cluster
         && (api.leadership.term().is_some() || findings.iter().any(|finding| finding.id() == problem.id))

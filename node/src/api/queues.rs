@@ -19,7 +19,7 @@ use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueRepl
 use std::collections::BTreeMap;
 use tonic::Status;
 
-/// Answers `ListQueues`.
+/// Handles `ListQueues`.
 pub(super) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<ListQueuesReply, Status> {
     let (limit, (_, after)) = (page_size(call.limit)?, decode_cursor(&call.cursor)?);
     let filter = Filter::new(call.namespace, BTreeMap::new(), "")?;
@@ -98,7 +98,7 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
     Ok(oldest)
 }
 
-/// Answers `SettleQueue`. Only the first step has the request key.
+/// Handles `SettleQueue`. Only the first step has the request key.
 pub(super) async fn settle(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let namespace = namespace_or_default(call.namespace);

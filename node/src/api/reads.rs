@@ -1,6 +1,6 @@
 //! Reads of single tasks and runs, and waiting for their end. Reads are linearizable: a quorum first confirms that this node is up to date.
 //!
-//! The caller's rights are read from the same tables as the answer. Tasks and runs of other namespaces look like ones that do not exist.
+//! The caller's rights are read from the same tables as the reply. Tasks and runs of other namespaces look like ones that do not exist.
 
 use super::{ApiContext, CallerApi, redact, warnings};
 use crate::auth::{Caller, wait_for_revocation};
@@ -186,7 +186,7 @@ pub(super) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
     Ok(ExplainReply { lines })
 }
 
-/// Reads a task with what its pause and calendars make of its next occurrence. That is a search, so it blocks.
+/// Reads a task with its next occurrence, taking its pause and calendars into account. This searches the schedule, so it blocks.
 pub(super) fn read_task_with_next_occurrence(
     view: &impl View,
     zones: &SystemZones,
@@ -205,7 +205,7 @@ async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurr
         .await
 }
 
-/// Adds to a task what its pause and calendars make of its next occurrence.
+/// Adds to a task how its pause and calendars affect its next occurrence.
 pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFacts) -> v1::Task {
     if let Some(next) = ahead.after_pause {
         task.next_run = Some(to_wire::next_run(next));
@@ -219,7 +219,7 @@ pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
     task
 }
 
-/// Adds to the reply to a change what the state machine does not know or store: what a pause and calendars make of the next run, and the zone.
+/// Completes the reply to a change with the task's time zone, and with the effect of its pause and calendars on the next run.
 pub(super) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
     let (view, zones, access, id) =
         (api.replica.view(), api.zones.clone(), api.caller.access.clone(), TaskId(reply.id));
@@ -261,7 +261,7 @@ pub(super) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> 
         WaitTarget::Task(task) => task,
         WaitTarget::Run(run) => run.task,
     });
-    // Its result may be waiting for an entry.
+    // The result of the run may be among the delayed proposals, so propose them now.
     api.replica.flush_delayed_proposals();
     let mut timer = pin!(sleep_until(until));
     let mut refused = pin!(wait_for_revocation(api, api.caller.principal, Call::Wait));

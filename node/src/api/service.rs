@@ -1,4 +1,4 @@
-//! The gRPC service for clients. Each call delegates to a function in a neighbouring module.
+//! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring module.
 
 use super::{
     ApiContext, CallerApi, apply, apps, calendars, change_runs, changes, channels, check, definitions, groups, lists,

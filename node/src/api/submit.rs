@@ -29,7 +29,7 @@ use sched_proto::v1::{
 use std::sync::Arc;
 use tonic::Status;
 
-/// When the run of a task for now is assigned.
+/// When to assign the run of a task that is due immediately.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum AssignMode {
     /// In the entry that accepts the task, if a slot is free. Only for a single task.
@@ -184,7 +184,7 @@ async fn read_documents(
     api.auth.effort.run_each(api.caller.principal, requests, read).await
 }
 
-/// Returns the demands of a task whose run is ready as soon as it is accepted.
+/// Returns the requirements of a task whose run is ready as soon as it is accepted.
 fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirements> {
     let Command::Submit { spec, policy, .. } = &item.command else {
         return None;
@@ -230,7 +230,7 @@ fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
     matches!(schedule_form(request), Some(Form::Cron(_) | Form::Rrule(_)))
 }
 
-/// What the leader needs to know to settle the tasks of a caller.
+/// What the leader needs to know to validate and complete the tasks of a caller.
 pub(super) struct SubmitContext<V> {
     caller: Caller,
     now: Timestamp,
@@ -257,7 +257,7 @@ impl<V: View> SubmitContext<V> {
         calendars: &mut CalendarCache,
         mut request: SubmitRequest,
     ) -> Result<CommandWithOrigin, Rejection> {
-        // The wish for advice is no part of the content, so a request key can be repeated through another front end.
+        // Leave `advise` out of the request's hash, so that the request can be repeated through a front end that sets the flag differently.
         request.advise = false;
         let context = RequestContext::from_request(&self.caller, &mut request)?;
         Ok(context.to_proposal_item(self.build_submit_command(calendars, &context, request)?))
@@ -271,7 +271,7 @@ impl<V: View> SubmitContext<V> {
         request: SubmitRequest,
     ) -> Result<Command, Rejection> {
         let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
-        // Before anything of the namespace is read.
+        // Check the caller's rights before reading anything from the namespace.
         self.caller.access.check_call(Call::Submit, Some(&spec.namespace))?;
         let policy = validate::validate_task_spec(&spec, &self.defaults)?;
         let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();

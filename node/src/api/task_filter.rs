@@ -9,7 +9,7 @@ use sched_core::task::Task;
 use std::collections::BTreeMap;
 use tonic::Status;
 
-/// Which tasks a list has: all that match each part. The default lets every task through.
+/// Selects the tasks that match all of its fields. The default selects every task.
 #[derive(Default)]
 pub(super) struct Filter {
     pub(super) namespace: Option<String>,
@@ -22,7 +22,7 @@ impl Filter {
     /// Reads a filter.
     ///
     /// # Errors
-    /// The text is too long for a name.
+    /// The string is too long for a name.
     pub(super) fn new(namespace: Option<String>, labels: BTreeMap<String, String>, text: &str) -> Result<Self, Status> {
         if text.len() > NAME_BYTES_MAX {
             let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
@@ -52,7 +52,7 @@ impl Filter {
     /// Checks that the caller has access to the namespace that the filter names.
     ///
     /// # Errors
-    /// It has not.
+    /// The caller has no access to that namespace.
     pub(super) fn check_access(&self, access: &Access, call: Call) -> Result<(), ApiError> {
         self.namespace.iter().try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
     }

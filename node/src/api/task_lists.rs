@@ -1,5 +1,5 @@
-//! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the state
-//! QUEUED, which most tasks have.
+//! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the
+//! state QUEUED, which most tasks have.
 
 use super::CallerApi;
 use super::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
@@ -29,7 +29,7 @@ use sched_proto::limits::CURSOR_BYTES_MAX;
 use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
 use tonic::Status;
 
-/// Names compared with a text per page. Each is a short key.
+/// Maximum number of index entries examined per page. The limit is high, because each entry is only a short key.
 const NAMES_READ_MAX: usize = 50_000;
 /// Index entries read at once.
 pub(super) const INDEX_PAGE_SIZE: usize = 1024;
@@ -133,8 +133,8 @@ impl IndexScan {
         }
     }
 
-    /// Returns the next names with the prefix, from one namespace after the other. The first name of each namespace is always included, because
-    /// reading it is how the namespace is found.
+    /// Returns the next names with the prefix, from one namespace after the other. The first name of each namespace is always included,
+    /// because reading it is how the namespace is found.
     fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
         let (mut found, mut after) = (Vec::new(), after.to_vec());
         while found.len() < INDEX_PAGE_SIZE {
@@ -160,7 +160,7 @@ impl IndexScan {
         Ok(found)
     }
 
-    /// Whether the walk has a task here. One that is in the index several times is listed once: with its newest run.
+    /// Whether this scan lists the task at this entry. A task with several entries is listed only at the entry of its newest run.
     fn includes(&self, entry: &Entry, status: &TaskStatus) -> bool {
         let newest = status.live.iter().chain(&status.deferred).max();
         self.state.is_none_or(|state| state == status.state) && (entry.run.is_none() || entry.run.as_ref() == newest)
@@ -221,13 +221,13 @@ fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
     states.iter().flat_map(of_state).collect()
 }
 
-/// Position in a list: the number of the walk, and the last key that was read there.
+/// Position in a list: the number of the index scan, and the last key that this scan has read.
 pub(super) type Position = (usize, Vec<u8>);
 
 /// Reads a cursor; an empty one is the beginning.
 ///
 /// # Errors
-/// No page has given it.
+/// The cursor is malformed.
 pub(super) fn decode_cursor(cursor: &str) -> Result<Position, Status> {
     if cursor.is_empty() {
         return Ok((0, Vec::new()));
@@ -244,7 +244,7 @@ pub(super) fn encode_cursor((walk, key): &Position) -> String {
     format!("{walk}.{}", BASE64URL_NOPAD.encode(key))
 }
 
-/// Answers `ListTasks`.
+/// Handles `ListTasks`.
 pub(super) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<ListTasksReply, ApiError> {
     let limit = page_size(call.limit)?;
     let position = decode_cursor(&call.cursor)?;
@@ -278,7 +278,7 @@ pub(super) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<List
 struct TaskQuery {
     filter: Filter,
     order: TaskOrder,
-    /// None means every state.
+    /// The states to list; empty for all.
     states: Vec<TaskState>,
     /// Beginning of the names.
     prefix: String,
@@ -368,7 +368,7 @@ fn read_page(
     Ok(ListTasksReply { tasks: page.into_items(), cursor: String::new() })
 }
 
-/// Returns up to `limit` tasks whose names begin with a text, from the index of names.
+/// Returns up to `limit` tasks whose names begin with a string, from the index of names.
 pub(super) fn find_by_name_prefix(
     view: &impl View,
     access: &Access,
@@ -396,7 +396,7 @@ pub(super) fn find_by_name_prefix(
     Ok(found)
 }
 
-/// Returns a text in a key of the index of names: the namespace or the name. Each ends with a terminator.
+/// Returns a string in a key of the index of names: the namespace or the name. Each ends with a terminator.
 fn name_key_part(key: &[u8], place: usize) -> String {
     let mut parts = key.split(|byte| *byte == 0);
     String::from_utf8_lossy(parts.nth(place).unwrap_or_default()).into_owned()

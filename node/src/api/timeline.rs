@@ -24,11 +24,11 @@ use std::collections::{HashMap, HashSet};
 
 /// Longest range: a week back and a week ahead.
 const RANGE_MS_MAX: i64 = 14 * 86_400_000;
-/// Index entries read for the past of one answer, from each index. Each is a short key.
+/// Index entries read for the past of one reply, from each index. Each is a short key.
 const PAST_INDEX_ENTRIES_MAX: usize = 20_000;
-/// Tasks read for one answer, however few match the filter.
+/// Tasks read for one reply, however few match the filter.
 const TASKS_READ_MAX: usize = 4000;
-/// Runs and occurrences of one task. More would not be told apart on a screen.
+/// Maximum number of runs, and of occurrences, per task. A screen could not show more.
 const RUNS_AND_OCCURRENCES_PER_TASK_MAX: usize = 60;
 
 /// Returns the instants of a range.
@@ -47,7 +47,7 @@ pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timesta
     }
 }
 
-/// Answers `Timeline`.
+/// Handles `Timeline`.
 pub(super) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Result<TimelineReply, ApiError> {
     let range = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
@@ -79,8 +79,8 @@ pub(super) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Res
 /// Runs in a range, by task, and the tasks that are due there.
 #[derive(Default)]
 struct TimelineRows {
-    /// Tasks in the order in which they are shown if there are too many: those with failures first, then the latest, then those that are due, with
-    /// their keys in the waiting queue.
+    /// Tasks in the order in which they are shown if there are too many: those with failures first, then the latest, then those that are
+    /// due, with their keys in the waiting queue.
     order: Vec<(TaskId, Option<Vec<u8>>)>,
     rows: HashMap<TaskId, Row>,
     /// There may be more runs or tasks.
@@ -177,7 +177,8 @@ impl TimelineRows {
             }
         }
         if past.order.len() > INDEX_PAGE_SIZE {
-            // Not all may be read. Jobs have only a first run, and must not displace the tasks that recur.
+            // There may be too many tasks to read. Put those with only a first run last, so that one-time jobs do not displace recurring
+            // tasks.
             past.order.sort_by_key(|(id, _)| past.rows[id].runs.iter().all(|run| run.number == 1));
         }
         past.merges_jobs = true;

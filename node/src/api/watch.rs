@@ -26,7 +26,7 @@ use tonic::Status;
 
 /// Events read at once.
 const EVENTS_PER_BATCH_MAX: usize = 256;
-/// Longest silence. Proxies close silent connections.
+/// Interval of empty events on an idle stream, because proxies close silent connections.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// How long a node may need to catch up with the one on which a watcher stopped.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
@@ -43,7 +43,7 @@ struct Filter {
 struct Watcher {
     api: CallerApi,
     filter: Filter,
-    /// The place after the last event that was sent.
+    /// The position after the last event that was sent.
     place: EventId,
     /// Nothing was sent yet.
     is_first: bool,
@@ -78,7 +78,7 @@ pub(super) async fn stream_events(
         }
     }
     if let Some(place) = place {
-        // After the timeout, the place counts as lost: it may be one of another cluster.
+        // If this node does not reach the event in time, the watcher gets a reset: the id may be from another cluster.
         let _ = timeout(CATCH_UP_TIMEOUT, api.events.wait_until_applied(place)).await;
     }
     let watcher = Watcher {
@@ -102,7 +102,7 @@ impl Watcher {
     /// Returns the next events. Waits for one, but at most until the next heartbeat.
     async fn next_events(&mut self) -> Result<Vec<WatchEvent>, Status> {
         if std::mem::take(&mut self.is_first) {
-            // Says where the watcher can continue, also when nothing happens for long.
+            // Begin with an empty event, so that the client has an id to resume from even if nothing happens for a long time.
             return Ok(vec![build_watch_event(self.place, None)]);
         }
         let mut changes = self.api.events.subscribe();

@@ -14,7 +14,8 @@ use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, Wor
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::Status;
 
-/// Lists the workers that serve a namespace of the caller, by name. They are few enough to be sorted at each call; pages are limited anyway.
+/// Lists the workers that serve a namespace of the caller, by name. They are few enough to be sorted at each call; pages are limited
+/// anyway.
 pub(super) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<WorkersReply, Status> {
     let limit = page_size(call.limit)?;
     if call.cursor.len() > CURSOR_BYTES_MAX {

@@ -1,5 +1,5 @@
-//! Limits work that grows with a request: parsing, regular expressions, schedules. It runs on other threads than the calls, a few pieces at
-//! a time, and callers take turns.
+//! Limits work that grows with a request: parsing, regular expressions, schedules. It runs on other threads than the calls, a few
+//! computations at a time, and callers take turns.
 
 use super::fair_semaphore::FairSemaphore;
 use crate::offload::offload;
@@ -12,7 +12,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 use tonic::Status;
 
-/// Pieces of work at a time.
+/// Maximum number of computations that run at the same time.
 const THREADS_MAX: usize = 4;
 /// Time after which work on a list lets other callers go first.
 const TIME_SLICE: Duration = Duration::from_millis(20);
@@ -23,7 +23,7 @@ const COUNTED_MEMORY_BYTES_MIN: usize = 64 * 1024;
 /// Retry delay when there is no memory.
 const RETRY_AFTER_MS: u64 = 500;
 
-/// Threads and memory for such work.
+/// Limits the threads and the memory that expensive requests use.
 pub(crate) struct WorkLimiter {
     threads: Arc<FairSemaphore>,
     memory: Arc<Semaphore>,
@@ -88,7 +88,7 @@ impl WorkLimiter {
     /// Reserves memory until the result is dropped.
     ///
     /// # Errors
-    /// Other requests have it.
+    /// Other requests have reserved too much of the memory.
     pub(crate) fn reserve_memory(&self, bytes: usize) -> Result<OwnedSemaphorePermit, Status> {
         let counted = if bytes < COUNTED_MEMORY_BYTES_MIN { 0 } else { bytes };
         let counted = u32::try_from(counted).unwrap_or(u32::MAX);

@@ -1,4 +1,4 @@
-//! A semaphore whose next permit goes to the next flow of fair queuing.
+//! A semaphore that gives its permits to the waiting clients in turn.
 //!
 //! The runtime executes tasks first come, first served. When thousands of calls arrive together, a single call of another client would wait
 //! until all of them are authenticated, decoded and checked, and so would the workers. So only a few calls at a time do this work. The
@@ -11,7 +11,7 @@ use std::ops::Deref;
 use std::pin::Pin;
 use tokio::sync::oneshot;
 
-/// Permits of the gate. More would only make others wait: a call works for some tens of microseconds before it waits for the log.
+/// Calls that the authenticator works on at once. A few are enough: a call computes for only microseconds before it waits for the log.
 const PERMITS_DEFAULT: usize = 16;
 
 /// A semaphore that shares its permits fairly.
@@ -54,9 +54,9 @@ impl FairSemaphore {
             let (grant, granted) = oneshot::channel();
             (state.waiting.push(flow, 1, grant), granted)
         };
-        // Dropped while it waits, it leaves the queue.
+        // Create the permit before waiting, so that a cancelled call drops it and thereby leaves the queue.
         let permit = Permit { semaphore: this, ticket: Some(ticket) };
-        // Only the grant takes the sender out of the queue.
+        // The wait cannot fail: the sender leaves the queue only when the permit is granted.
         let _ = granted.await;
         permit
     }
@@ -93,7 +93,7 @@ impl<S: Deref<Target = FairSemaphore>> Drop for Permit<S> {
             return;
         };
         drop(state);
-        // If the next one has just given up, its own drop passes the permit on.
+        // If the next waiter was just cancelled, dropping its `Permit` passes the permit on.
         let _ = next.send(());
     }
 }

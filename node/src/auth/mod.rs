@@ -1,12 +1,12 @@
-//! The gate: authenticates the caller of each request on the client port, and refuses calls that it may not make.
+//! The authenticator identifies the caller of each request on the client port, and rejects calls that the caller may not make.
 //!
-//! The gate looks at this node's own tables, so that wrong calls end early. What counts is decided later: `apply` decides about each command
-//! at its place in the log, and each read on the tables that it reads ([`Caller::authorize`]). So a revocation holds from its acknowledgement on, also
-//! on a node that lags behind. Calls that last long are checked again and again ([`wait_for_revocation`]).
+//! The authenticator looks at this node's own tables, so that wrong calls end early. What counts is decided later: `apply` decides about
+//! each command at its place in the log, and each read on the tables that it reads ([`Caller::authorize`]). So a revocation holds from its
+//! acknowledgement on, also on a node that lags behind. Calls that last long are checked again and again ([`wait_for_revocation`]).
 //!
-//! A follower forwards a call with the caller's token, and the leader checks it like any other. There is no identity header to forge, and what
-//! a forwarded call says of its origin counts only on the connection of a member. Calls that a member makes itself need no valid token: its
-//! node key has proved who it is, and after a change of the cluster key the members get the new one at different times.
+//! A follower forwards a call with the caller's token, and the leader checks it like any other. There is no identity header to forge, and
+//! what a forwarded call says of its origin counts only on the connection of a member. Calls that a member makes itself need no valid
+//! token: its node key has proved who it is, and after a change of the cluster key the members get the new one at different times.
 
 pub(crate) mod cross_site;
 pub(crate) mod effort;
@@ -51,12 +51,12 @@ use usage::UsageLog;
 
 /// Paths that need no token. They reveal nothing secret.
 const PUBLIC_PATHS: [&str; 3] = ["/livez", "/readyz", "/trust"];
-/// How long a follower waits for newer tables before it refuses a token that it does not know.
+/// How long a follower waits for newer tables before it rejects a token that it does not know.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_millis(1500);
 /// Interval at which the right to a long call is checked: tokens also expire, and a snapshot replaces tables without a notice. Calls end
 /// within 5 s of a revocation.
 const REVOCATION_CHECK_INTERVAL: Duration = Duration::from_secs(4);
-/// Number of tokens whose flows are remembered before unused ones are forgotten.
+/// Size of the map of connections by token at which unused entries are removed.
 const TOKEN_CONNECTIONS_CLEANUP_THRESHOLD: usize = 1024;
 
 /// Who has made a call. Each request on the client port has it in its extensions.
@@ -95,7 +95,7 @@ fn unauthenticated(problem: impl Into<String>) -> Rejection {
     Rejection::Unauthenticated { problem: problem.into() }
 }
 
-/// What the gate remembers between calls. It is lost with the process.
+/// What the authenticator remembers between calls. It is lost with the process.
 pub(crate) struct Authenticator {
     pub(crate) shared: Arc<SharedNodeState>,
     notes: Mutex<UsageLog>,
@@ -132,7 +132,7 @@ impl Authenticator {
 pub(crate) struct ConnectionsByToken(Mutex<HashMap<u64, Weak<Connection>>>);
 
 impl ConnectionsByToken {
-    /// Returns the flow of a caller's token, for fair queuing. Callers with the cluster key are told apart by their connections.
+    /// Returns the `Connection` that all calls with the caller's token share for fair queuing, or `None` for callers with the cluster key.
     pub(crate) fn shared_connection_for_caller(&self, caller: &Caller) -> Option<Arc<Connection>> {
         let Principal::Token(id) = caller.principal else {
             return None;
@@ -166,9 +166,9 @@ pub(crate) fn authenticate(shared: &SharedNodeState, bearer: &str) -> Result<Acc
     known.map(|known| known.access).map_err(|refusal| status::from_reject(&refusal))
 }
 
-/// Authenticates the caller of the HTTP API or the dashboard before the body of its request is read, and returns what it may do. The gate checks
-/// each call itself. `calls` are those that the request leads to. A request for a change needs the right to all of them, and counts against the
-/// token's rate.
+/// Authenticates the caller of the HTTP API or the dashboard before the body of its request is read, and returns what it may do. The
+/// authenticator checks each call itself. `calls` are those that the request leads to. A request for a change needs the right to all of
+/// them, and counts against the token's rate.
 ///
 /// # Errors
 /// There is no token, or it is damaged, unknown, revoked or expired. It may not make the change, or not yet.
@@ -228,7 +228,7 @@ fn identify(view: &impl View, keys: &Keys, token: &Token) -> Result<Identity, Re
 
 fn identify_token_holder(view: &impl View, token: &Token) -> Result<Identity, Rejection> {
     let record = state::access_token(view, token.id).or_stop();
-    // First, because only the holder may know more about the token.
+    // Check the secret first: only the token's holder may learn anything else about the token.
     if record.as_ref().is_some_and(|record| !SecretHash(record.hash).matches(token)) {
         return Err(unauthenticated("the token's secret is wrong; copy the token again"));
     }
@@ -267,7 +267,7 @@ pub(crate) fn internal_request<T>(shared: &SharedNodeState, message: T) -> tonic
 /// Splits a request into its caller and its message.
 ///
 /// # Errors
-/// The request has not passed the gate, which never happens.
+/// The request has not passed the authenticator, which never happens.
 pub(crate) fn split_request<T>(request: tonic::Request<T>) -> Result<(Caller, T), Status> {
     let (_, mut extensions, message) = request.into_parts();
     let caller = extensions.remove::<Caller>();
@@ -275,7 +275,7 @@ pub(crate) fn split_request<T>(request: tonic::Request<T>) -> Result<(Caller, T)
     Ok((caller, message))
 }
 
-/// Adds the gate to routes: all of them need a token, except for [`PUBLIC_PATHS`].
+/// Adds the authenticator to routes: all of them need a token, except for [`PUBLIC_PATHS`].
 pub(crate) fn require_authentication(auth: &Arc<Authenticator>, routes: Router) -> Router {
     async fn authentication_middleware(
         State(auth): State<Arc<Authenticator>>,
@@ -336,7 +336,7 @@ pub(crate) async fn authenticate_request<B, F: Future<Output = Response<Body>>>(
         return refusal_response(&unknown, is_grpc(request.headers()));
     };
     let sender = resolve_sender(&auth.shared, &mut request);
-    // The caller is not known yet, so connections are told apart.
+    // The caller is not known yet, so fair queuing goes by connection.
     let origin = CallSource::from_request(request.headers(), request.extensions().get()).origin();
     let permit = auth.working.acquire(origin).await;
     let passed = pin!(admit_and_run(auth, request, next, call, &sender));
@@ -365,7 +365,7 @@ async fn admit_and_run<B, F: Future<Output = Response<Body>>>(
             (principal, Some(status), response)
         }
     };
-    // What the gate lets through can still be refused: for a namespace, or by `apply`.
+    // What the authenticator lets through can still be rejected: for a namespace, or by `apply`.
     let is_refused =
         status.is_some_and(|status| matches!(status.code(), Code::PermissionDenied | Code::Unauthenticated));
     // A forwarded call is counted where it arrived first.
@@ -436,7 +436,7 @@ async fn admit(
     })
 }
 
-/// Identifies the caller. A follower's tables may lack the newest tokens and keys, so it brings them up to date before it refuses one.
+/// Identifies the caller. A follower's tables may lack the newest tokens and keys, so it brings them up to date before it rejects one.
 async fn identify_retrying_after_catch_up(
     shared: &SharedNodeState,
     token: &Token,
@@ -456,7 +456,7 @@ async fn identify_retrying_after_catch_up(
     look()
 }
 
-/// Returns the answer to a refused request, over gRPC or plain HTTP.
+/// Returns the reply to a rejected request, over gRPC or plain HTTP.
 fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
     if is_grpc {
         return status.clone().into_http();
@@ -471,7 +471,7 @@ fn refusal_response(status: &Status, is_grpc: bool) -> Response<Body> {
     (code, [(header::WWW_AUTHENTICATE, "Bearer")], text).into_response().map(Body::new)
 }
 
-/// Waits until a caller may no longer make a call, and returns the refusal. Checks when access records change, and every few seconds.
+/// Waits until a caller may no longer make a call, and returns the rejection. Checks when access records change, and every few seconds.
 pub(crate) async fn wait_for_revocation(shared: &SharedNodeState, principal: Principal, call: Call) -> Status {
     let mut changes = shared.watchers.access_changes();
     loop {
@@ -485,7 +485,7 @@ pub(crate) async fn wait_for_revocation(shared: &SharedNodeState, principal: Pri
     }
 }
 
-/// Ends the answers to a long call with the refusal once its caller may no longer make it.
+/// Ends the replies to a long call with the rejection once its caller may no longer make it.
 pub(crate) fn end_stream_on_revocation<T: Send + 'static>(
     shared: Arc<SharedNodeState>,
     principal: Principal,

@@ -1,7 +1,7 @@
 //! The client side of OpenID Connect: discovery, and the code flow with PKCE.
 //!
-//! Nothing is cached. People sign on twice a day, so a node reads the provider's addresses and keys each time, and a change of keys needs no
-//! handling. Errors are texts for the person in front of the browser.
+//! Nothing is cached. People sign on twice a day, so a node reads the provider's addresses and keys each time, and a change of keys needs
+//! no handling. Errors are messages for the person in front of the browser.
 
 mod id_token;
 
@@ -20,7 +20,7 @@ use url::{Url, form_urlencoded};
 
 /// Time limit of one request to a provider.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
-/// Enough for thousands of groups.
+/// Maximum size of a provider's response. It is enough for thousands of groups.
 const ANSWER_BYTES_MAX: usize = 256 * 1024;
 
 /// The discovery document of a provider.
@@ -86,7 +86,7 @@ pub(crate) async fn discover(issuer: &str) -> Result<Discovery, String> {
 impl Discovery {
     /// Returns the provider's page at which a sign-on begins.
     pub(crate) fn authorization_url(&self, provider: &Provider, challenge: &Challenge) -> Result<Url, String> {
-        // Some providers refuse a scope that they do not know.
+        // Some providers reject a scope that they do not know.
         let usual = ["email", "profile", "groups"].into_iter().filter(|scope| match &self.scopes_supported {
             Some(known) => known.iter().any(|known| known == scope),
             None => *scope != "groups",
@@ -148,7 +148,7 @@ impl Discovery {
             ("redirect_uri", &challenge.redirect_url),
             ("code_verifier", &challenge.verifier),
         ]);
-        // The body is preferred: providers disagree on whether Basic has encoded values.
+        // Prefer credentials in the body: providers disagree on whether the values in Basic authentication are URL-encoded.
         let mut methods = self.token_endpoint_auth_methods_supported.iter().flatten();
         if secret.is_none() || methods.any(|method| method == "client_secret_post") {
             form.append_pair("client_id", id).extend_pairs(secret.map(|secret| ("client_secret", secret)));
@@ -173,14 +173,14 @@ impl Identity {
                 "_claim_names" => self
                     .notes
                     .push("The provider has left out claims, probably because there are too many groups.".to_owned()),
-                // They describe the token, not the person.
+                // These claims describe the token, not the person.
                 "_claim_sources" | "at_hash" | "auth_time" | "exp" | "iat" | "jti" | "nbf" | "nonce" | "sid" => {}
                 _ => self.add_claim(name, value),
             }
         }
     }
 
-    /// The parser of JSON limits the depth.
+    /// Adds a claim, flattening arrays and objects. The JSON parser has already limited the depth of the recursion.
     fn add_claim(&mut self, name: &str, value: &Value) {
         match value {
             // No rule can have such a name.
@@ -221,7 +221,7 @@ fn client_for(url: &Url) -> Result<Client, String> {
     CLIENTS[usize::from(is_loopback(url))].get_or_init(build).clone()
 }
 
-/// Sends a request, and reads its answer as JSON.
+/// Sends a request, and reads its response as JSON.
 async fn fetch<T: DeserializeOwned>(
     method: Method,
     url: &str,

@@ -1,7 +1,7 @@
 //! The origin of a call, used for fair queuing between clients.
 //!
-//! The origin is the caller's token, whatever connections it uses. Callers with the cluster key are told apart by their connections. A forwarded
-//! call keeps the origin from the node that received it.
+//! The origin is the caller's token, whatever connections it uses. Callers with the cluster key are told apart by their connections. A
+//! forwarded call keeps the origin from the node that received it.
 
 use crate::shared::SharedNodeState;
 use futures::task::AtomicWaker;
@@ -50,7 +50,7 @@ pub(crate) struct Connection {
     address: Option<IpAddr>,
     /// Unique in this process, in the order of opening.
     number: u64,
-    /// What the client has proved by a node's certificate.
+    /// The client's identity, if it has presented the certificate of a node.
     peer: Option<Peer>,
     /// Short calls in progress.
     calls: AtomicUsize,
@@ -74,7 +74,7 @@ impl Connection {
         })
     }
 
-    /// Returns what stands for all connections of a token. Its origin is the same on each node.
+    /// Returns a virtual connection that represents all connections of a token. Its origin is the same on each node.
     pub(crate) fn for_token(id: u64) -> Self {
         Self { origin: CommandOrigin(hash::stable_hash(&id.to_be_bytes())), ..Self::default() }
     }

@@ -1,4 +1,4 @@
-//! What callers did on a node, for the leader's records: refused calls, and tokens that were used.
+//! What callers did on a node, for the leader's records: rejected calls, and tokens that were used.
 
 use sched_core::Timestamp;
 use sched_core::access::{AccessToken, Principal, Refusal, RefusalCounter};
@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 const DAY_MS: i64 = 86_400_000;
 
-/// Notes since the last report.
+/// Rejected calls and used tokens since the last report to the leader.
 #[derive(Default)]
 pub(crate) struct UsageLog {
     refusals: RefusalCounter,
@@ -18,7 +18,7 @@ pub(crate) struct UsageLog {
 }
 
 impl UsageLog {
-    /// Counts a refused call.
+    /// Counts a rejected call.
     pub(crate) fn record_refusal(&mut self, principal: Option<Principal>, address: Option<IpAddr>, call: Call) {
         self.refusals.record(principal, address, call);
     }
@@ -31,7 +31,7 @@ impl UsageLog {
         }
     }
 
-    /// Returns the refused calls and the tokens used, and begins the next report.
+    /// Returns the rejected calls and the tokens used, and begins the next report.
     pub(crate) fn take(&mut self) -> (Vec<Refusal>, Vec<u64>) {
         let refusals = match self.refusals.take() {
             Some(AccessChange::CallsRefused(refusals)) => refusals,

@@ -61,7 +61,7 @@ impl Store {
     /// Begins to write a backup.
     ///
     /// # Errors
-    /// The store refuses it.
+    /// The store rejects it.
     pub(super) async fn begin_upload(&self, name: &str) -> Result<Upload, BoxError> {
         let upload = self.store.put_multipart(&self.folder.clone().join(name)).await;
         let parts = WriteMultipart::new_with_chunk_size(upload?, PART_BYTES);
@@ -127,7 +127,7 @@ fn open_bucket(place: &str) -> Result<(Arc<dyn ObjectStore>, Path), BoxError> {
 /// Copies a backup from `BUCKET/FILE`, or the newest one from `BUCKET/FOLDER`. Blocks while it writes.
 ///
 /// # Errors
-/// The store refuses the request, the folder has no backup or backups of several clusters, or the copy cannot be written.
+/// The store rejects the request, the folder has no backup or backups of several clusters, or the copy cannot be written.
 pub(crate) async fn download(place: &str, to: &mut impl Write) -> Result<(), BoxError> {
     let (store, mut path) = open_bucket(place)?;
     if !place.ends_with(FILE_SUFFIX) {

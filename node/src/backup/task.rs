@@ -92,8 +92,8 @@ async fn back_up(shared: &Arc<SharedNodeState>, order: &BackupPayload) -> Result
     // A folder on a file server that does not answer blocks its thread.
     let store = offload(move || Store::open(&to, &cluster)).await;
     let store = store.map_err(|status| status.message().to_owned())??;
-    // The oldest names are deleted first, and the clock of this node can be wrong. So names contain the cluster's time. Without a quorum, this
-    // node's tables may be a little behind.
+    // The oldest names are deleted first, and the clock of this node can be wrong. So names contain the cluster's time. Without a quorum,
+    // this node's tables may be a little behind.
     let _ = shared.replica.read_barrier().await;
     let now = shared.metadata().now;
     let name = store.backup_name(now.as_millis());

@@ -25,7 +25,7 @@ impl JoinToken {
     /// Returns the token.
     ///
     /// # Errors
-    /// The text is not a token.
+    /// The string is not a token.
     pub fn parse(&self) -> Result<Token, TokenError> {
         self.0.parse()
     }

@@ -31,13 +31,13 @@ use std::path::{Path, PathBuf};
 pub(crate) const PORT_DEFAULT: u16 = 7400;
 /// Default port for peers.
 pub(crate) const PEER_PORT_DEFAULT: u16 = 7500;
-/// Each connection costs some tens of KiB.
+/// Default limit of connections. Each costs some tens of KiB.
 const CONNECTION_LIMIT_DEFAULT: u32 = 16_384;
-/// The proposer's own queue takes more; a call in progress costs at most its 64 KiB payload several times over.
+/// Default limit of calls in progress, below the size of the proposer's queue. A call holds a few copies of a payload of up to 64 KiB.
 const CONCURRENT_CALL_LIMIT_DEFAULT: u32 = 4096;
 /// Enough for some write buffers of log and tables, a compaction of the tables of a million tasks, and a day of ended runs.
 const DISK_RESERVE_DEFAULT: &str = "512M";
-/// More than any disk has.
+/// Upper bound of the disk reserve: more than any disk has.
 const DISK_RESERVE_BYTES_MAX: u64 = 1 << 60;
 /// Bounds of the election timeout. Below them, heartbeats keep a node busy. Above them, a failover takes minutes.
 const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 50..=30_000;
@@ -256,7 +256,8 @@ impl Config {
         self.is_local() && hosts.all(|host| is_loopback(&format!("{host}:0")))
     }
 
-    /// Keeps commands away from the node's user id, unless the cluster is this user's own: that of `schednode dev`, or one on this machine only.
+    /// Keeps commands away from the node's user id, unless the cluster is this user's own: that of `schednode dev`, or one on this machine
+    /// only.
     ///
     /// # Errors
     /// The settings allow commands that a node must not run.

@@ -13,7 +13,7 @@ pub(crate) struct Snapshot {
     pub(crate) now: Timestamp,
     pub(crate) meta: SchedulerMetadata,
     pub(crate) bootstrap: Option<BootstrapState>,
-    /// Why no quorum confirmed this node. Each reader asks for itself, because each can wait for a different time.
+    /// Why no quorum confirmed this node. The user of the snapshot fills this in, because each has its own timeout for the quorum.
     pub(crate) quorum_error: Option<String>,
     /// Whether a task has been due for too long. Only `check` and the ping find that out, because the scan can be slow.
     pub(crate) is_overdue: bool,

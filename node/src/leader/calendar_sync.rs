@@ -1,8 +1,8 @@
 //! Keeps calendars up to date with their sources: reads each source every day, and after a failure sooner.
 //!
 //! The state has the time of the next attempt (`SourceStatus`), so a new leader continues where the last one was. New contents are proposed
-//! like a client's change, for the generation that was read: a change that was made meanwhile wins. A source that fails changes nothing, and
-//! raises an alarm if it keeps failing ([`crate::health`]).
+//! like a client's change, for the generation that was read: a change that was made meanwhile wins. A source that fails changes nothing,
+//! and raises an alarm if it keeps failing ([`crate::health`]).
 //!
 //! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout. Namespaces take turns.
 
@@ -21,7 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Interval between two looks for sources that are due.
+/// How often to check for sources that are due.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A calendar whose source must be read now.
@@ -102,7 +102,7 @@ fn command_after_fetch(due: DueCalendar, found: Result<CalendarSpec, String>) ->
         Ok(_) => None,
         Err(problem) => {
             tracing::warn!(namespace, name, problem, "the source of a calendar cannot be read, will retry");
-            // It can contain text of the source, of any length.
+            // Truncate the message, because it can quote any amount of the source.
             Some(problem.chars().take(SOURCE_PROBLEM_CHARS_MAX).collect())
         }
     };

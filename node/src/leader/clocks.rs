@@ -35,7 +35,7 @@ const FIRST_COMPARE_RETRY_DELAY: Duration = Duration::from_millis(200);
 const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for the first comparison. The set of voters may change meanwhile.
 const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Timeout for one answer. A late answer says little about the clock.
+/// Timeout for one reply. A late reply says little about the clock.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Differences up to this are network latency.
 const IGNORED_SKEW_MS_MAX: i64 = 5;
@@ -66,7 +66,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
         if first {
             verdict = evaluate_voter_skews(&term, voters, &collect_first_answers(&term, voters / 2).await);
         }
-        // If the first answers are inconclusive, ask all voters.
+        // If the first replies are inconclusive, ask all voters.
         if !first || !matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
             let differences = measure_skews(&term, voters).await;
             verdict = evaluate_voter_skews(&term, voters, &differences);
@@ -158,11 +158,11 @@ fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[
 }
 
 /// Asks the other voters for their clocks until `enough` have answered. After a rolling restart, one may not listen yet, and the old leader
-/// may stop in the middle of its answer. So each is asked until it answers, and delays nothing but itself.
+/// may stop in the middle of its reply. So each is asked until it answers, and delays nothing but itself.
 async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
     let voters = other_voters(shared).into_iter();
     let asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
-    // What has arrived by then may be enough for another number of voters.
+    // Return the replies that have arrived at the timeout: they may be enough if the set of voters has changed.
     asked.take(enough).take_until(tokio::time::sleep(FIRST_COMPARE_TIMEOUT)).collect().await
 }
 
@@ -253,7 +253,7 @@ async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockS
 }
 
 /// Returns a member's status, and its age in milliseconds. Another node, even of another cluster, may answer at the member's address by
-/// now; such answers are ignored.
+/// now; such replies are ignored.
 pub(super) async fn fetch_member_status(shared: &SharedNodeState, member: &Member) -> Option<(StatusReply, i64)> {
     let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
     let mut request = internal_request(shared, StatusRequest {});

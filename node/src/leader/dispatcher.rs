@@ -2,7 +2,7 @@
 //!
 //! A round does both in one log entry: the results, then the next runs for their slots. While a round is in flight, the next one fills up.
 //! So a backlog costs one entry for many runs, and a single run waits for nothing. While results are frequent, those that nothing waits for
-//! ride in the next entry of someone else.
+//! are delayed to share the next log entry.
 //!
 //! Effects tell the dispatcher which runs have become ready, and which attempts have begun and ended. So it reads only the parts of the
 //! ready list in which something has changed ([`ready`]).
@@ -31,9 +31,9 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 
 /// Reports per round. This is a small part of a log entry, so that several rounds share one sync and none waits long.
 const REPORTS_PER_BATCH_MAX: usize = 256;
-/// Rounds in flight. All but the first need half of [`REPORTS_PER_BATCH_MAX`] reports.
+/// Maximum number of rounds in flight. While one is in flight, another begins only with at least half of [`REPORTS_PER_BATCH_MAX`] reports.
 const BATCHES_IN_FLIGHT_MAX: usize = 4;
-/// Rounds that ride in other entries, or wait for one. They do not count towards [`BATCHES_IN_FLIGHT_MAX`].
+/// Maximum number of rounds that are delayed to share a later log entry. They do not count towards [`BATCHES_IN_FLIGHT_MAX`].
 const DEFERRED_BATCHES_MAX: usize = 256;
 /// Results count as frequent if the one before was less than this ago.
 const FREQUENT_RESULTS_INTERVAL: Duration = Duration::from_millis(100);
@@ -72,7 +72,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>, mut effects: EffectReceiver, mut 
         let ended: Vec<DispatchBatch> = ended.into_iter().chain(finished).collect();
         let mut slots = term.registry.slots();
         apply_effects(&term, &mut slots, &mut list, received, &mut effects);
-        // After the effects, which were sent before the answers.
+        // End reservations only after applying the effects, so that each assigned attempt already holds its slot.
         slots.end_reservations();
         for round in ended {
             *pace.in_flight_count_mut(&round) -= 1;
@@ -188,7 +188,7 @@ fn apply_effect(slots: &mut Slots<'_>, list: &mut ReadyList, effect: &LeaderHint
 struct DispatchBatch {
     reports: Vec<Report>,
     planned: Vec<PlannedAssignment>,
-    /// It waits for another entry.
+    /// Whether the proposal is delayed, to share a log entry with other commands.
     rides: bool,
 }
 
@@ -208,7 +208,7 @@ fn plan_dispatch_batch(
     if list.has_changes() {
         let view = shared.replica.shared_view();
         if state::read_counters_and_flags(&view).or_stop().shutdown.is_some() {
-            // The start begins a search.
+            // Forget the ready runs during a shutdown. Starting the scheduler triggers a full scan, which finds them again.
             *list = ReadyList::default();
         }
         planned = list.plan_assignments(&view, slots).or_stop();
@@ -235,7 +235,8 @@ async fn propose_dispatch_batch(
     let reports = reports::answer_all(term, &term.reports, reports, results);
     let count = planned.len();
     let planned = unassigned_items(term, planned, assigned).await;
-    // A worker whose token has just expired gets nothing. Its stream ends soon. Runs that their group has blocked are not tried again.
+    // Pause before a retry, so that this does not spin, for example on a worker whose token has just expired. Runs that their group has
+    // blocked are not retried, and need no pause.
     let is_ready = |planned: &PlannedAssignment| {
         let run = state::read_run(&term.replica.shared_view(), planned.item.run).or_stop();
         run.is_some_and(|run| run.state.is_ready())
@@ -246,7 +247,7 @@ async fn propose_dispatch_batch(
     DispatchBatch { reports, planned, rides }
 }
 
-/// Returns the items of an `Assign` that were not assigned, or not certainly. Effects tell of those that were.
+/// Returns the items of an `Assign` that were rejected, or whose outcome is unknown. Successful assignments arrive as effects.
 pub(super) async fn unassigned_items<T>(
     term: &LeaderTerm,
     mut items: Vec<T>,

@@ -78,7 +78,7 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
             LeaderHint::LineAdvanced(line) => drop(term.advanced_lines.lock().insert(*line)),
             LeaderHint::SessionEnded { session } => term.registry.remove(*session, "the session was closed"),
             LeaderHint::WakeNotifier => term.notify.notify_one(),
-            // Handled by watchers, `dispatcher`, `events`, `heartbeats` and `traces`.
+            // Handled by watchers, `dispatcher`, `events`, `monitor_pings` and `traces`.
             LeaderHint::AccessChanged
             | LeaderHint::RunReady(_)
             | LeaderHint::AttemptEnded { .. }

@@ -15,9 +15,9 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
-/// Pause after a round that has left nothing.
+/// Pause after a round that has left nothing to delete.
 const IDLE_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after another round, because client calls have priority.
+/// Pause between rounds while more is left to delete, because client calls have priority.
 const DELAY_BETWEEN_RETENTION_BATCHES: Duration = Duration::from_millis(20);
 /// Interval at which expired replies alone are worth a log entry. Replies expire all the time.
 const REPLY_EXPIRY_INTERVAL: Duration = Duration::from_secs(10);
@@ -34,13 +34,13 @@ pub(super) async fn run(shared: Arc<SharedNodeState>) {
         if with_replies {
             replies_at = Instant::now() + REPLY_EXPIRY_INTERVAL;
         }
-        // A panic is logged.
+        // `offload` has logged any panic.
         let Some([expired, oldest]) = planned.ok().and_then(StopOnFault::or_stop) else {
             sleep(IDLE_INTERVAL).await;
             continue;
         };
         let is_full = expired.len() + oldest.len() >= TASKS_PER_SMALL_DELETION_BATCH;
-        // Each deletion of replies leaves a range for later reads to check.
+        // Delete replies only now and then: each range deletion leaves a tombstone that slows down later reads.
         let requests_until = if with_replies { now } else { Timestamp::MIN };
         match propose_one(&shared, Command::Retain { expired, oldest, requests_until }).await {
             Ok(Reply::Count { count, more }) if more || (is_full && count > 0) => {
@@ -85,7 +85,7 @@ fn excess_ended_tasks(view: &impl View, now: Timestamp, limit: usize) -> Result<
     let size = size.min(usize::try_from(excess).unwrap_or(usize::MAX));
     let mut tasks = Vec::new();
     let (mut from, to) = keys::EndedTask::until(now);
-    // A task dequeued during a run stays until the run ends, and a newer one is deleted in its place. The slots of workers limit their number.
+    // Skip dequeued tasks that still have a running run, and delete newer tasks instead. There are at most as many such tasks as slots.
     while tasks.len() < size {
         let page = view.scan(Table::Ended, &from, &to, size - tasks.len())?;
         let Some((last, _)) = page.last() else { break };

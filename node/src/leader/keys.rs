@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::timeout;
 
-/// Interval between looks at the record of keys, which also ends when it changes.
+/// How often to check the record of keys. A change of the record triggers a check at once.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Secrets per round. Each has up to 32 KiB.
 const SECRETS_PER_REENCRYPTION_BATCH: usize = 50;
@@ -68,7 +68,7 @@ async fn fetch_newest_key(shared: &SharedNodeState) {
         match added {
             Ok(Ok(true)) => return,
             Ok(Err(error)) => tracing::error!(%error, "the newest cluster key was not stored"),
-            // The panic is logged.
+            // `offload` has logged any panic.
             Ok(Ok(false)) | Err(_) => {}
         }
     }

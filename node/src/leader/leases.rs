@@ -11,7 +11,7 @@ use sched_raft::ProposeError;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Interval between two looks at the leases. While a worker is silent, each of them confirms the quorum.
+/// How often to check the leases. While a worker is silent, each check also confirms the quorum.
 const LEASE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Sessions that are expired at once, so that a whole rack shares a few log entries.
@@ -76,7 +76,7 @@ async fn expire_session(term: &LeaderTerm, expiry: DueSessionExpiry) {
         None => term.registry.remove(session, "the lease expired: no heartbeat was confirmed in time"),
         Some(stays) => match stays.silence {
             Some(silence) => term.registry.schedule_next_expiry(session, stays.opened_at_position, silence),
-            // The connection that opened it again renews the lease, unless it broke before.
+            // The session was opened again. Restart its lease here, in case the new connection broke before it could do so.
             None => term.registry.restart_lease(session, stays.opened_at_position),
         },
     }

@@ -15,9 +15,10 @@ use tonic::Status;
 const LINK_MESSAGES_MAX: usize = 4096;
 /// Pending output requests per worker.
 const PENDING_OUTPUT_REQUESTS_MAX: usize = 256;
-/// Requests of one namespace that may wait at a worker for new output. A worker handles 64 requests at once, and all shares together are fewer.
+/// Requests of one namespace that may wait at a worker for new output. A worker handles 64 requests at once, and all shares together are
+/// fewer.
 const WAITING_OUTPUT_REQUESTS_SHARE: usize = 24;
-/// Wait of a further request, which it spends at the leader.
+/// A request beyond that share waits this long at the leader, instead of waiting at the worker.
 const OUTPUT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A worker connection.
@@ -80,7 +81,7 @@ impl Link {
         self.gone.cancelled().await;
     }
 
-    /// Requests a piece of output. Sets the number of the request.
+    /// Requests a chunk of output. Sets the number of the request.
     pub(crate) async fn request_output(
         &self,
         namespace: &str,
@@ -109,7 +110,7 @@ impl Link {
         }
     }
 
-    /// Delivers a piece of output to its requester.
+    /// Delivers a chunk of output to its requester.
     pub(crate) fn deliver_output(&self, chunk: OutputChunk) {
         if let Some(waiting) = self.outputs.lock().remove(&chunk.request) {
             // The requester may be gone.

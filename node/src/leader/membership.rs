@@ -2,8 +2,8 @@
 //!
 //! - A node without data that joins with the name and address of a member replaces it. The old one cannot come back, because another node
 //!   answers at its address. That is a pod whose volume was lost.
-//! - In a [StatefulSet](crate::stateful_set), each pod gets a vote, and members beyond the last pod are removed. Members with other names are
-//!   left alone.
+//! - In a [StatefulSet](crate::stateful_set), each pod gets a vote, and members beyond the last pod are removed. Members with other names
+//!   are left alone.
 //!
 //! A change waits while the leader does not reach a majority of the voters after it.
 
@@ -17,7 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Interval between two looks.
+/// How often to check whether the members must change.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The next step towards the wanted members.
@@ -125,7 +125,7 @@ impl MembershipState<'_> {
 
     /// Returns the member that has taken the name and address of a lost one.
     ///
-    /// Only a refusal shows which is which. For a moment, the lost one still counts as reachable, and the new one not yet.
+    /// The lost member is the one whose messages are rejected at that address. Reachability alone can be outdated for a moment.
     fn find_replacement(&self, old: &Member) -> Option<&Member> {
         let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
         let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;

@@ -1,7 +1,7 @@
 //! The leader's duties. They start when this node leads and its tables are complete, and stop when it no longer leads.
 //!
-//! [`supervise_leader_jobs`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its [`LeaderTerm`], so late work
-//! from an old term cannot affect a newer one. A new leader can rebuild all of it from the tables.
+//! [`supervise_leader_jobs`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its
+//! [`LeaderTerm`], so late work from an old term cannot affect a newer one. A new leader can rebuild all of it from the tables.
 
 mod calendar_sync;
 pub(crate) mod clocks;
@@ -63,8 +63,8 @@ const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay before a duty repeats a failed proposal.
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Shortest time between two rounds of the ticker, and the longest wait of a result for another entry. An entry costs the cluster as much as
-/// several runs, so under load they share one.
+/// Shortest time between two rounds of the ticker, and the longest wait of a result for another entry. An entry costs the cluster as much
+/// as several runs, so under load they share one.
 const BATCH_INTERVAL: Duration = Duration::from_millis(30);
 
 /// One term of this node as leader. It dereferences to the state that all layers share.

@@ -1,9 +1,10 @@
-//! Heartbeats: a monitoring service hears that the scheduler works, and when runs start and end. It raises an alarm when it hears nothing.
+//! Pings: a monitoring service hears that the scheduler works, and when runs start and end. It raises an alarm when it hears nothing.
 //!
-//! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned, `URL` when it has finished, `URL/fail` when it
-//! has failed, each with the run's id as `rid`. The address of the cluster itself (`--heartbeat-url` of the nodes) only gets `URL`, once a minute.
+//! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned, `URL` when it has finished, `URL/fail`
+//! when it has failed, each with the run's id as `rid`. The URL of the cluster itself (`--heartbeat-url` of the nodes) only gets `URL`,
+//! once a minute.
 //!
-//! A heartbeat that is lost causes a false alarm, and never hides a real one. So nothing is stored, and a new leader continues with new events.
+//! A ping that is lost causes a false alarm, and never hides a real one. So nothing is stored, and a new leader continues with new events.
 
 mod signal;
 
@@ -22,20 +23,20 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
 
-/// Interval between heartbeats of the cluster: the shortest that monitoring services count in.
+/// Ping interval. Monitoring services accept no period below one minute.
 const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
 /// Time for a new leader to compare clocks and to start what became due before it led.
 const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
 /// Timeout for one request.
 const TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum attempts per signal.
+/// Maximum attempts per ping.
 const TRIES_MAX: u32 = 4;
 /// Delay after the first attempt; each further delay is four times as long.
 const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Most heartbeats go to one monitoring service, so a host gets many places.
+/// Most pings go to the same monitoring service, so the limit per host is high.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 8192, in_flight: 64, in_flight_per_host: 32 };
 
-/// Sends heartbeats until the term ends.
+/// Sends pings until the term ends.
 pub(super) async fn run(term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
     tokio::join!(send_cluster_pings(&term), send_run_pings(&term, effects));
 }
@@ -81,7 +82,7 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
                 Err(RecvError::Closed) => std::future::pending().await,
             },
             Some(sent) = in_flight.join_next() => {
-                // A bug. The other signals continue.
+                // The task panicked. The other pings are still sent.
                 if let Err(error) = sent {
                     tracing::error!(%error, "heartbeat task failed");
                 }
@@ -91,19 +92,20 @@ async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint
         if !has_changed {
             continue;
         }
-        // Signals to one address go one after the other, because an end before its start would count as a new start.
+        // Pings to one URL go one after the other, because an end before its start would count as a new start.
         while let Some(((address, signal), permits)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
             let (shared, permits) = (term.shared.clone(), (permits, addresses.take(address)));
             in_flight.spawn(async move {
                 send_with_retry(&shared, &signal).await;
-                // This loop drops them. An address that became free during its search could let a later signal pass an earlier one.
+                // Return the permits for the main loop to drop. If a URL became free while that loop searches the outbox, a later ping
+                // could overtake an earlier one.
                 permits
             });
         }
     }
 }
 
-/// Adds the signals for committed effects, each with its address. Returns whether there were any.
+/// Adds the pings for committed effects, each with its URL. Returns whether there were any.
 fn enqueue_pings(
     shared: &SharedNodeState,
     batch: &[LeaderHint],
@@ -128,7 +130,7 @@ fn enqueue_pings(
     Ok(view.is_some())
 }
 
-/// Sends a signal, several times if necessary.
+/// Sends a ping, several times if necessary.
 async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
     let mut problem = String::new();
     for tries in 0..TRIES_MAX {
@@ -144,7 +146,7 @@ async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
         }
     }
     shared.counters.heartbeats_failed.add(1);
-    // Who knows the address could silence the alarm, so it is not logged.
+    // The URL is not logged, because anyone who knows it could silence the alarm.
     tracing::warn!(subject = signal.subject, event = signal.event, problem, "heartbeat given up");
 }
 
@@ -153,7 +155,7 @@ async fn post(signal: &MonitorPing) -> Result<(), String> {
     if let Some(rules) = &signal.rules {
         rules.check_host(address.host_str().unwrap_or_default()).map_err(|e| e.to_string())?;
     }
-    // It dials only addresses that the rules allow, whatever the name resolves to.
+    // The client dials only addresses that the rules allow, whatever the name resolves to.
     let client = egress_client(&signal.egress_policy())?;
     let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
     let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;

@@ -1,9 +1,9 @@
 //! Sends notifications to channels and addresses.
 //!
 //! `apply` stores each notification together with the change that causes it. This duty gathers them into messages ([`lanes`]), sends those
-//! in turn ([`Outbox`]), and deletes what was accepted. So none is lost when the leader changes, and one whose answer was lost is sent
+//! in turn ([`Outbox`]), and deletes what was accepted. So none is lost when the leader changes, and one whose response was lost is sent
 //! again. A receiver that does not answer is asked less and less often, and one that answers with `Retry-After`
-//! gets nothing until then. After a day, or when it refuses, the message is given up. Such a
+//! gets nothing until then. After a day, or when it rejects, the message is given up. Such a
 //! receiver is a problem of its own.
 
 mod endpoint;
@@ -48,11 +48,12 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
 /// Time after such a pause in which a receiver gets only problems. Otherwise the ends of frequent runs would use up its rate limit again.
 const PROBLEMS_HEAD_START: Duration = Duration::from_secs(1);
-/// Failed attempts after which a receiver is a problem: 40 s, longer than its restart.
+/// Failed attempts after which a problem is opened for a receiver. They take 40 s, which is longer than a restart of the receiver.
 const TRIES_UNTIL_PROBLEM: u32 = 5;
-/// Time without a failure after which the accepted end of a run closes that problem. A receiver may refuse only some runs.
+/// How long a receiver must go without a failure before a delivered end-of-run notification closes its problem. The delay is needed because
+/// a receiver may reject only some runs.
 const CALM_MS: i64 = 10 * 60_000;
-/// Those beyond `waiting` are dropped: their receivers have not answered for very long.
+/// Limits of the outbox. Notifications beyond `waiting` are dropped: their receivers have been unreachable for very long.
 const LIMITS: OutboxLimits = OutboxLimits { waiting: 50_000, in_flight: 32, in_flight_per_host: 4 };
 /// Notifications read at once.
 const NOTICES_PER_PAGE: usize = 1024;
@@ -60,7 +61,7 @@ const NOTICES_PER_PAGE: usize = 1024;
 const DELETED_PER_ROUND_MAX: usize = 32 * ITEMS_PER_COMMAND_MAX;
 /// Interval at which Alertmanager gets the open problems again. It resolves those that are not repeated, and a restart forgets them.
 pub(super) const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
-/// Problems of each kind that are repeated. Each namespace gets at most half of the places that are left.
+/// Maximum number of problems of each kind that are repeated to Alertmanager. Each namespace gets at most half of what is left.
 const REPEATED_PER_KIND_MAX: usize = 4000;
 
 /// Sends notifications until the term ends.
@@ -121,7 +122,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
             // What was sent must be deleted, even if nothing else happens.
             () = sleep(RETRY_DELAY), if !done.is_empty() => {}
         }
-        // All that have ended share one deletion.
+        // Collect all finished deliveries, so that one proposal deletes their notifications.
         for ended in ended.into_iter().chain(std::iter::from_fn(|| in_flight.try_join_next())) {
             match ended {
                 Ok((batch, true)) => {
@@ -180,9 +181,9 @@ fn find_destination(
     let is_alarm = namespace.is_empty();
     let (scope, sender) = match (ended_task, format) {
         (Some(task), _) => (format!("task {task}"), namespace.as_str()),
-        // Each of its messages has the whole state.
+        // Alertmanager has a single lane, because each message to it lists all open problems.
         (_, Format::Alertmanager) => ("all".to_owned(), ""),
-        // A channel's problems share messages across namespaces, so they wait for the share of none.
+        // One message to a channel has problems of several namespaces, so it does not count against the share of any of them.
         _ if to.channel().is_some() && !is_alarm && format != Format::PagerDuty => {
             ("all".to_owned(), ADDRESS_NAMESPACE)
         }
@@ -204,7 +205,7 @@ fn find_destination(
 async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> bool {
     let (node, destination, numbers) = (shared.clone(), batch.destination.clone(), batch.numbers.clone());
     let composed = offload(move || compose(&node, &destination, &numbers)).await;
-    // A panic is logged.
+    // `offload` has logged any panic.
     let Ok(Some((composed, newest))) = composed else {
         return true;
     };
@@ -213,11 +214,11 @@ async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Bat
     let has_shared = composed.as_ref().is_ok_and(|(_, messages)| messages.iter().any(is_shared));
     let outcome = match composed {
         Ok((endpoint, messages)) => {
-            // The address of a channel is the cluster's.
+            // A channel belongs to the cluster, so its requests are not made on behalf of a namespace.
             let namespace = batch.destination.to.channel().map_or(batch.destination.namespace.as_str(), |_| "");
             on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
         }
-        // A new leader may still lack the key for the address of a channel.
+        // A new leader may still lack the key for the URL of a channel.
         Err(problem) if batch.destination.to.channel().is_some() => SendOutcome::Later(Answer::new(problem)),
         Err(problem) => SendOutcome::Refused(Answer::new(problem)),
     };
@@ -348,7 +349,7 @@ async fn record_receiver(
     match (failure, known.map(|known| shared.clock.now().millis_since(known.reported_at).abs())) {
         (None, Some(age_ms)) if age_ms >= calm_ms => close.push(id),
         (None, _) => return,
-        // One log entry a minute is enough for a receiver that refuses every run.
+        // One log entry a minute is enough for a receiver that rejects every run.
         (Some(_), Some(..60_000)) => return,
         (Some(failure), _) => {
             let message = format!("does not accept notifications: {}", failure.status);
@@ -365,7 +366,7 @@ async fn record_receiver(
     }
 }
 
-/// Sends a problem that is not in the state to a channel, once and from this node. Returns the answer, as an error unless it accepts.
+/// Sends a problem that is not in the state to a channel, once and from this node. Returns the response, as an error unless it accepts.
 pub(super) async fn send_directly(
     shared: &SharedNodeState,
     channel: &str,
@@ -383,14 +384,14 @@ pub(super) async fn send_directly(
     }
 }
 
-/// Sends a test message. Returns the answer, as an error unless it accepts.
+/// Sends a test message. Returns the response, as an error unless it accepts.
 pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, String> {
     let name = &channel.name;
     let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
     let report = Report::observed(text, "");
     let problem = Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
     let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
-    // Alertmanager resolves it by itself, and would not pass on an alert that is resolved at once.
+    // Only PagerDuty needs the test alert closed. Alertmanager expires it, and would not pass on an alert that is resolved at once.
     if channel.format == Format::PagerDuty {
         send_directly(shared, name, &problem, Stage::Closed).await?;
     }

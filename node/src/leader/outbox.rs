@@ -1,4 +1,4 @@
-//! Outgoing requests that wait for their turn: notifications, and heartbeats of runs.
+//! Outgoing requests that wait for their turn: notifications, and pings of runs.
 //!
 //! Each namespace has a [share](crate::shares) of those that wait and of those in flight. Alarms come first, and need no share. A host that
 //! hangs delays only the requests of the same namespace to that host.
@@ -7,7 +7,7 @@ use crate::shares::{Permit, QuotaKey, Shares};
 use reqwest::Url;
 use std::collections::{BTreeMap, VecDeque};
 
-/// Limits for a namespace that is alone.
+/// The limits that a namespace has while no other namespace uses the outbox.
 #[derive(Clone, Copy)]
 pub(super) struct OutboxLimits {
     pub(super) waiting: usize,
@@ -18,7 +18,7 @@ pub(super) struct OutboxLimits {
 /// Sender and receiver of a request.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Route {
-    /// Absent for an alarm.
+    /// The sending namespace; `None` for an alarm of the cluster.
     namespace: Option<QuotaKey>,
     /// Host and port, for this namespace: many namespaces use the same chat service.
     host: QuotaKey,
@@ -35,7 +35,7 @@ impl Route {
     }
 }
 
-/// The places of a request in flight.
+/// The permits of a request in flight.
 pub(super) type InFlight = (Permit, Option<Permit>);
 
 /// The waiting requests of a namespace with their hosts, oldest first.
@@ -74,7 +74,7 @@ impl<T> Outbox<T> {
         dropped.map(|(_, request, _)| request)
     }
 
-    /// Takes the next request that is due and has a place. It is in flight until the caller drops its places.
+    /// Takes the next request that is due and has a permit. It is in flight until the caller drops its permits.
     pub(super) fn take(&mut self, is_due: impl Fn(&T) -> bool) -> Option<(T, InFlight)> {
         let first_due = |namespace: &Option<QuotaKey>| {
             let (index, _) = self.sendable_in(*namespace).find(|(_, request)| is_due(request))?;
@@ -91,13 +91,13 @@ impl<T> Outbox<T> {
         Some((request, (self.hosts.take(host), permit)))
     }
 
-    /// Returns the requests that would get a place if they were due.
+    /// Returns the requests that would get a permit if they were due.
     pub(super) fn sendable(&self) -> impl Iterator<Item = &T> {
         let found = self.lines.keys().flat_map(|namespace| self.sendable_in(*namespace));
         found.map(|(_, request)| request)
     }
 
-    /// Returns those of one namespace, with their positions in its line.
+    /// Returns the requests of one namespace that the limits allow to be sent, with their positions in its line.
     fn sendable_in(&self, namespace: Option<QuotaKey>) -> impl Iterator<Item = (usize, &T)> {
         let has_room = namespace.is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
         let line = self.lines.get(&namespace).filter(|_| has_room);

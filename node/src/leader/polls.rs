@@ -1,9 +1,9 @@
 //! Workers that poll. To the rest of the leader, each looks like a worker with a stream.
 //!
 //! A poll states all that its worker holds. This module keeps the polls of each worker in order, and ends the connection of a worker that
-//! has stopped polling. [`connection`] turns a poll into the messages of a stream, and the leader's messages into the answer.
+//! has stopped polling. [`connection`] turns a poll into the messages of a stream, and the leader's messages into the reply.
 //!
-//! The worker remembers no tokens. It starts none twice because it uses only the answer to its newest poll, and because that answer is
+//! The worker remembers no tokens. It starts none twice because it uses only the reply to its newest poll, and because that reply is
 //! checked against the tables after a quorum has confirmed this leader. `tests/tests/model/polls.rs` shows that both are needed.
 
 mod connection;
@@ -35,7 +35,7 @@ const RETRY_AFTER_MS: u64 = 1000;
 
 /// An attempt. The token comes first, so that attempts are sorted in the order of their assignment.
 type AttemptKey = (AttemptToken, RunId);
-/// Caller and journal. A poll under another token needs an opening, in which `apply` decides whether it may have the session.
+/// Identifies a polling worker by caller and journal. With another token it must open its session again, so that `apply` checks its rights.
 type PollerKey = (Principal, u128);
 /// The connection of a worker. One poll at a time has it.
 type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
@@ -43,7 +43,7 @@ type SharedConnection = Arc<tokio::sync::Mutex<Option<PolledConnection>>>;
 /// The polling workers of a term.
 pub(super) struct Pollers {
     newest: Mutex<BTreeMap<PollerKey, Poller>>,
-    /// Each token has a share.
+    /// Limits the number of polling workers. Each token has a share.
     permits: Pool,
 }
 
@@ -68,7 +68,8 @@ pub(crate) async fn answer(leadership: &Leadership, caller: Caller, request: Pol
     let ended = CancellationToken::new();
     let _ends_with_this_call = ended.clone().drop_guard();
     let connection = register_poll(&term, (caller.principal, poll.journal()), poll.seq(), &ended)?;
-    // A task of its own, because an opening must complete: a session that is not in the registry would never expire.
+    // Spawn a task, so that a cancelled call cannot interrupt the opening of a session: a session that is not in the registry would never
+    // expire.
     let answered = tokio::spawn(async move {
         let mut slot = ended.run_until_cancelled(connection.lock()).await.ok_or_else(replaced_error)?;
         let connection = match slot.take().filter(|connection| connection.can_serve(&poll)) {

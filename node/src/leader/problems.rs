@@ -38,7 +38,7 @@ const WORKER_GRACE_PERIOD: Duration = Duration::from_secs(30);
 const SLOW_MARGIN_MS: u64 = 30_000;
 /// Records that a round reads of each long table.
 const PAGE_ITEMS: usize = 500;
-/// Runs that a round reads of each class of demands that no worker meets.
+/// Runs that a round reads of each class of requirements that no worker meets.
 const RUNS_PER_CLASS_MAX: usize = 100;
 /// Open problems of each observed kind that a round reads.
 const OBSERVED_PER_KIND_MAX: usize = 2000;
@@ -51,7 +51,7 @@ type Findings = BTreeMap<ProblemId, (Report, Duration)>;
 /// The memory of this duty between its rounds.
 #[derive(Default)]
 struct Observer {
-    /// Since when findings last, and since when those with a problem are away.
+    /// When each current finding was first seen. `away` has the time at which the finding of an open problem disappeared.
     lasting: BTreeMap<ProblemId, Instant>,
     away: BTreeMap<ProblemId, Instant>,
     /// Where the next pages of running runs, of unfinished ones and of open problems begin; empty for the first.
@@ -68,7 +68,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
         sleep(CHECK_INTERVAL).await;
         let leader = term.clone();
         let round = offload(move || (observer.plan_round(&leader).or_stop(), observer));
-        // A panic is logged.
+        // `offload` has logged any panic.
         let (commands, next) = round.await.unwrap_or_default();
         observer = next;
         for command in commands {
@@ -123,7 +123,7 @@ impl Observer {
             self.lines = stalls::Lines::default();
         }
         let (mut open, mut close) = self.debounce(found, &known, Instant::now());
-        // A problem beyond those that a round reads could not be closed.
+        // Stop at the limit: each round reads only that many problems, so further ones would never close.
         open.retain(|(id, _)| meta.problems[id.kind as usize] < OBSERVED_PER_KIND_MAX as u64);
         for (id, report) in open.iter().filter(|(id, _)| id.kind == ProblemKind::Cluster) {
             tracing::error!(
@@ -177,9 +177,9 @@ impl Observer {
         }
         for (id, (report, grace_period)) in found {
             let since = *self.lasting.entry(id.clone()).or_insert(now);
-            // `apply` would ignore it, in every round.
+            // Do not propose a problem beyond the limit: `apply` would ignore it, and every round would propose it again.
             let is_full = counts.get(&(id.kind, id.namespace.clone())) >= Some(&PROPOSED_PROBLEMS_MAX);
-            // The text can change in each round, but the advice only with the cause.
+            // Compare the advice, which changes only with the cause. The message can change in every round.
             let is_known = known.get(&id).is_some_and(|old| (old.run, old.advice()) == (report.run, report.advice()));
             if !is_known && now >= since + grace_period && !is_full {
                 open.push((id, report));
@@ -263,7 +263,7 @@ fn inspect_run(
     Ok(())
 }
 
-/// Says by which measure a run takes too long. A task that has never finished has only its schedule.
+/// Says why a run counts as slow, if it does. A task that has never finished has no usual duration, so skipped starts are the sign.
 fn describe_slowness(ran_ms: u64, recent: &RecentActivity) -> Option<String> {
     let Some(usual_ms) = recent.usual_ms else {
         let has_skipped = recent.strip.outcomes().next() == Some(OccurrenceOutcome::Skipped);

@@ -17,9 +17,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 
-/// Interval between two looks.
+/// How often to check for a quorum.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// How long there must be no majority: many elections.
+/// How long the quorum must be missing before the alarm is sent. It is enough for many elections.
 const ALARM_DELAY: Duration = Duration::from_secs(30);
 /// Attempts to tell a channel that the alarm is over: for an hour.
 const CLOSING_TRIES_MAX: u32 = 60;
@@ -41,7 +41,7 @@ pub(super) async fn run(shared: Arc<SharedNodeState>) {
             }
             sleep(CHECK_INTERVAL).await;
         }
-        // A message without an answer may have arrived.
+        // Send the end of the alarm to every channel that was tried: the alarm may have arrived even without a response.
         for channel in told.into_keys() {
             closings.spawn(send_end(shared.clone(), channel, alarm.clone()));
         }
@@ -89,7 +89,7 @@ fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
     Problem::new(ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")), report, shared.clock.now())
 }
 
-/// Whether this node speaks for those that it reaches. A restored cluster says nothing before it is started.
+/// Whether this node sends the alarm: no reachable member has a lower id. A restored cluster sends nothing before it is started.
 async fn should_send_alarm(shared: &SharedNodeState) -> bool {
     let config = Config::read(&shared.replica.view()).or_stop();
     if config.default_channels().is_empty() || shared.metadata().restored_from.is_some() {

@@ -50,7 +50,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
                 tracing::info!(error = %e, term = term.number, "time zone data version not recorded, retrying");
             }
         }
-        // Also at the first look, because the last leader may not have finished its walk.
+        // This also runs at the first check of a term, because the previous leader may not have finished recomputing.
         if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
             recompute_run_times(&term, TaskSelection::Moving).await;
         }
@@ -101,7 +101,7 @@ async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
     }
 }
 
-/// Lets runs go on whose delay began at a time that the clock was set back from.
+/// Ends the delays that began before the clock was set back, and would therefore last too long.
 async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
     let mut from = Vec::new();
     loop {

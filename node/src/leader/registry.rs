@@ -30,15 +30,16 @@ pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION
 pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
 /// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
 const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
-/// Time for each session that is added to all leases when all workers connect at once. A leader needs about half of it for a connection.
+/// Extra lease time per session when all workers reconnect at once. The leader needs about half of this to accept one connection.
 const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
 /// A worker has missed a heartbeat after this time.
 const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
-/// Longest time between two confirmations of the quorum that counts as silence. During a longer one, this node was frozen or had no quorum.
+/// If two confirmations of the quorum are further apart than this, the gap is not counted against workers: this node was frozen or had no
+/// quorum.
 const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
 /// Interval at which the length of a silence is committed, so that a new leader continues from it.
 const WORKER_SILENCE_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
-/// The same for the first time in a term, so that short terms add up.
+/// Delay before a new leader first commits the length of a silence. It is short, so that silence adds up even over short terms.
 const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
 
 /// Session state that only the leader has.
@@ -48,7 +49,7 @@ pub(crate) struct SessionContact {
     pub(crate) connected: bool,
     /// The worker takes no new runs, by its own decision.
     pub(crate) leaving: bool,
-    /// Length of its silence.
+    /// Time since the worker's last confirmed heartbeat.
     pub(crate) ago: Duration,
 }
 
@@ -73,7 +74,7 @@ struct SessionEntry {
     params: SessionParams,
     /// Runs that have a slot, with their attempts. Those without one are being assigned.
     held: HashMap<RunId, slots::HeldSlot>,
-    /// The suspect among those runs.
+    /// The held run, if any, that is isolated because it is suspected of crashing workers.
     suspect: Option<(RunId, Isolation)>,
     /// Slots of [`Reservation`]s.
     reserved: u32,
@@ -105,7 +106,7 @@ impl Drop for Reservation<'_> {
 struct Lease {
     /// Start of the count, in time since boot.
     since: Duration,
-    /// Silence before that.
+    /// Silence that was counted before `since`.
     before: Duration,
     /// Silence at which the next `SessionExpire` is due.
     due: Duration,
@@ -254,8 +255,8 @@ impl WorkerRegistry {
         Ok(true)
     }
 
-    /// Returns the sessions of other workers of the same namespaces that are connected under this name. A disconnected one does not count: it
-    /// may be the same worker with a new journal. Between workers of different namespaces, `apply` decides.
+    /// Returns the sessions of other workers of the same namespaces that are connected under this name. A disconnected one does not count:
+    /// it may be the same worker with a new journal. Between workers of different namespaces, `apply` decides.
     pub(crate) fn namesakes(&self, worker: &str, journal: u128, namespaces: &AllowList) -> Vec<SessionId> {
         let state = self.state.lock();
         let is_namesake = |entry: &SessionEntry| {
@@ -459,7 +460,7 @@ impl WorkerRegistry {
 }
 
 impl State {
-    /// Notes that a quorum exists. After a time without one, the leases are those of a new leader: no worker could renew its own.
+    /// Notes that a quorum exists. After a time without a quorum, live sessions get a full lease, because no worker could renew its lease.
     fn record_quorum(&mut self, now: Duration) {
         let last = self.quorum_at;
         self.quorum_at = last.max(now);

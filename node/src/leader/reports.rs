@@ -32,7 +32,7 @@ impl ReportKind {
     }
 }
 
-/// A report, and the connection for its answer.
+/// A report, and the connection for its reply.
 pub(super) struct Report {
     pub(super) kind: ReportKind,
     pub(super) session: SessionId,
@@ -43,7 +43,7 @@ pub(super) struct Report {
     pub(super) item: CommandWithOrigin,
 }
 
-/// With the session, so that a report about the attempt of another worker cannot stand in for its own.
+/// Identifies a report. It includes the session, so that one worker's report cannot suppress another worker's report as a duplicate.
 type ReportId = (ReportKind, SessionId, RunId, AttemptToken);
 
 /// Queue of reports from all connections.

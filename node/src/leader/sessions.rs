@@ -1,7 +1,7 @@
 //! The leader's side of worker streams. A Hello opens a session; then reports come in and runs go out.
 //!
-//! All that a worker asks for is proposed under its token. `apply` decides which names, queues and labels the token allows, and a revoked token
-//! has no effect. The stream ends with it.
+//! All that a worker asks for is proposed under its token. `apply` decides which names, queues and labels the token allows, and a revoked
+//! token has no effect. The stream ends with it.
 
 use super::effects::{assigned_runs_message, send_in_parts};
 use super::link::Link;
@@ -157,7 +157,8 @@ fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<F
     Some(convert::failure(FailureKind::WrongState, reason))
 }
 
-/// Whether the token of a session could open another one too. A lesser token must not keep a name by taking it first.
+/// Whether the token of the session `holder` would also allow the new session. A token with fewer rights must not block a worker's name by
+/// taking it first.
 fn could_holder_open(
     view: &impl View,
     holder: SessionId,
@@ -259,7 +260,8 @@ pub(super) async fn open_session(
     Ok(WorkerConnection { caller: caller.clone(), session: id, opened_at_position, worker, link: link.clone() })
 }
 
-/// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name continue.
+/// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name
+/// continue.
 fn welcome_message(
     term: &LeaderTerm,
     id: SessionId,

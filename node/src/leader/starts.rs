@@ -1,7 +1,7 @@
 //! What a worker gets to start an attempt: the run, the rules of its namespace, and the secrets that its action names.
 //!
-//! The rules may be newer than the task, so they are checked again. An attempt that they forbid ends without a start, and the reason names the
-//! rule. Secrets are decrypted only here, for the worker that has the attempt.
+//! The rules may be newer than the task, so they are checked again. An attempt that they forbid ends without a start, and the reason names
+//! the rule. Secrets are decrypted only here, for the worker that has the attempt.
 
 use super::reports::{Report, ReportKind};
 use super::{LeaderTerm, traces};
@@ -49,7 +49,8 @@ impl AssignedAttempt {
         };
         let status = state::read_task_status(view, id.task)?;
         let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
-        // The action is the task's newest one. A worker that was chosen for another place must get neither its secrets nor its payload.
+        // The task may have changed since the assignment. A worker that was chosen for the old queue or labels must not get the new secrets
+        // or payload.
         let require = status.map(|status| status.policy.run.placement.require);
         if run.queue != task.spec.action.queue || require.is_some_and(|new| new != run.policy.placement.require) {
             let reason = "its task has got another queue, kind of action or required label".to_owned();
@@ -165,7 +166,7 @@ fn check_rules_and_load_secrets(
     action: &[u8],
 ) -> Result<Result<SecretValues, String>, StorageFault> {
     let Ok(action) = Action::decode(action) else {
-        // Only a newer release knows it. Its worker checks the rules.
+        // The action is from a newer release. The worker that understands it checks the rules.
         return Ok(Ok(SecretValues::new()));
     };
     if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity)) {
@@ -197,7 +198,7 @@ pub(super) fn decrypt_secret(
     let key = sealed::key_for_epoch(&shared.keys, &state::read_cluster_key_record(view)?, secret.value.epoch);
     let opened = key.and_then(|key| sealed::decrypt(&key, place, &secret.value));
     Ok(match opened {
-        // Overwritten when the message is dropped.
+        // The plaintext is zeroed when the message is dropped.
         Some(value) => Ok(Bytes::from_owner(value)),
         None => Err("cannot be decrypted: the cluster has lost the key for it; set it again".to_owned()),
     })

@@ -1,9 +1,9 @@
 //! The ticker fires due tasks. It sleeps until the next due time, reads the due entries from the waiting queue, and proposes them in
 //! bounded rounds.
 //!
-//! It does not poll. The waiting queue has a part for each priority, and a round takes the highest first. Each part is read from a remembered
-//! position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added below a head,
-//! an effect says so. During a backlog, namespaces take [`turns`].
+//! It does not poll. The waiting queue has a part for each priority, and a round takes the highest first. Each part is read from a
+//! remembered position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added
+//! below a head, an effect says so. During a backlog, namespaces take [`turns`].
 
 mod turns;
 
@@ -46,10 +46,10 @@ const SLEEP_MAX: Duration = Duration::from_secs(5);
 
 /// Longest pause of a burst for the workers to take the runs of its last round.
 const WORKER_CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(150);
-/// Interval between two looks during that pause.
+/// How often to check whether the workers have caught up.
 const WORKER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
 
-/// For each priority that may have entries, a time before which it has none.
+/// For each priority, a lower bound on the due times in the waiting queue: its head.
 type EarliestDueByPriority = BTreeMap<i8, Timestamp>;
 
 /// Returns the highest priority that may have a due entry.
@@ -167,7 +167,7 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
         let selection = if began < turn_at { Selection::Front } else { Selection::OtherNamespaces };
         let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
         let Ok((round, kept)) = planned else {
-            // The panic is logged. Only the cache is lost.
+            // `offload` has logged any panic. Only the cache is lost.
             planner = Planner::new(term.zones.clone());
             wake.merge_earliest_due_times(heads);
             tokio::time::sleep(RETRY_DELAY).await;
@@ -201,9 +201,9 @@ pub(super) async fn run(term: Arc<LeaderTerm>) {
     }
 }
 
-/// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation is
-/// written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the burst goes on
-/// without pauses.
+/// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation
+/// is written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the
+/// burst goes on without pauses.
 async fn wait_for_workers_to_catch_up(
     shared: &SharedNodeState,
     wake: &TickerWaker,
@@ -303,7 +303,7 @@ fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec
     let mut slots = term.registry.slots();
     let place = |(run, demands): &(RunId, WorkerRequirements)| {
         let (run, session) = (*run, slots.choose_for_new_run(demands)?);
-        // A run that was started by hand meanwhile has this id.
+        // Skip this run id if a manually triggered run has taken it meanwhile.
         if slots.holds(session, run) {
             return None;
         }

@@ -1,7 +1,7 @@
 //! Traces: each run gets a span, with the time that it waited for a worker and, from the workers, its attempts below it.
 //!
-//! The ids of a run's span depend only on the run. So all leaders compute the same, and nothing has to be stored. Spans are best effort: those
-//! of runs that end while no leader watches are missing.
+//! The ids of a run's span depend only on the run. So all leaders compute the same, and nothing has to be stored. Spans are best effort:
+//! those of runs that end while no leader watches are missing.
 
 use super::LeaderTerm;
 use crate::shared::{SharedNodeState, StopOnFault};

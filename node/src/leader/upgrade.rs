@@ -1,5 +1,5 @@
-//! Raises the feature level of the cluster when all members support the next one: at an operator's word, or after a day. In that time, every
-//! member can go back to the release before.
+//! Raises the feature level of the cluster when all members support the next one: at an operator's word, or after a day. In that time,
+//! every member can go back to the release before.
 
 use super::{LeaderTerm, propose_one};
 use sched_core::Timestamp;
@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
 
-/// Interval between two looks.
+/// How often to check which feature level the members support.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Raises the level until the term ends.

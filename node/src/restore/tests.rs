@@ -212,7 +212,7 @@ fn backup_header_encoding_is_stable() {
     assert_eq!(hex(&read), golden);
 }
 
-/// A backup is read or refused, whatever its head contains. An input is the body of a head, which gets a valid checksum.
+/// A backup is read or rejected, whatever its head contains. An input is the body of a head, which gets a valid checksum.
 #[test]
 fn fuzz_backup() {
     let folder = tempfile::tempdir().unwrap();

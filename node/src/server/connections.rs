@@ -29,7 +29,7 @@ const FIRST_BYTES_TIMEOUT: Duration = Duration::from_secs(5);
 const PROTOCOL_PREFACE_BYTES: usize = 24;
 /// Interval between searches for an idle connection while all are busy.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// Writes from this size on are worth a system call of their own: some tens of answers.
+/// Writes from this size on are worth a system call of their own: some tens of replies.
 const UNCOALESCED_WRITE_BYTES_MIN: usize = 4096;
 
 /// The open connections.
@@ -135,10 +135,10 @@ struct FirstBytesTimer {
     timeout: Pin<Box<Sleep>>,
 }
 
-/// Lets the answers to other calls join a write.
+/// Lets the replies to other calls join a write.
 ///
-/// The answers to the commands of one log entry are ready together. But the runtime runs a task that was just woken before all others, so
-/// the connection would write each answer alone, and each write is a system call, a packet and a wake-up of the client.
+/// The replies to the commands of one log entry are ready together. But the runtime runs a task that was just woken before all others, so
+/// the connection would write each reply alone, and each write is a system call, a packet and a wake-up of the client.
 #[derive(Default)]
 struct WriteCoalescer {
     has_waited: bool,

@@ -49,7 +49,7 @@ async fn certificates(State(api): State<Arc<ApiContext>>) -> String {
     api.keys.issuer().certificates()
 }
 
-/// Returns the answers to clients without TLS.
+/// Returns the responses to clients without TLS.
 pub(crate) fn plaintext_responder(shared: &Arc<SharedNodeState>) -> PlaintextHandler {
     let (issuer, shared) = (shared.keys.issuer(), shared.clone());
     PlaintextHandler::new(&issuer, move || readiness(&shared))

@@ -1,5 +1,8 @@
-//! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP. All of it uses TLS; only health checks and
-//! the cluster's certificate are also served without.
+//! The client port: gRPC for clients and workers, and `/livez`, `/readyz` and `/metrics` over HTTP. All of it uses TLS; only health checks
+//! and the cluster's certificate are also served without.
+//!
+//! One port serves the HTTP API and the dashboard too, so operators open and secure only one. This layer limits connections and request
+//! bodies before a caller is known. Tokens are checked in `auth`, and calls are handled in `api`.
 
 mod body_limits;
 mod connections;
@@ -88,7 +91,7 @@ pub(crate) async fn serve(
 ) -> Result<(), tonic::transport::Error> {
     let shared = api.shared.clone();
     let grpc = GrpcServices::new(&api, AuthMode::WithToken);
-    // The pages and the HTTP API have no gate of their own: their calls pass the one of gRPC.
+    // The pages and the HTTP API have no authenticator of their own: their calls pass the one of gRPC.
     let node: Arc<dyn Backend> = Arc::new(web::WebBackend {
         sign_on: sign_on::SignOnService::new(api.clone(), grpc.clone()),
         api: api.clone(),

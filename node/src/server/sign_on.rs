@@ -1,7 +1,7 @@
 //! The two steps of a sign-on: to the provider, and back from it.
 //!
-//! Between them, the browser holds all state in a ticket that is sealed with the cluster key. So any node can take the second step. That node
-//! checks the ID token, and asks the leader for a token; `apply` evaluates the rules.
+//! Between them, the browser holds all state in a ticket that is sealed with the cluster key. So any node can take the second step. That
+//! node checks the ID token, and asks the leader for a token; `apply` evaluates the rules.
 
 use crate::api::{ApiContext, GrpcServices};
 use crate::auth::internal_request;
@@ -31,10 +31,11 @@ use tokio::time::{sleep, timeout};
 use tonic::Status;
 use zeroize::Zeroizing;
 
-/// Each step makes requests to the provider, for a caller without a token. Behind a proxy, all people share one address.
+/// Limits sign-on steps, because each lets an anonymous caller cause requests to the provider. It is high, because all people behind a
+/// proxy share one address.
 const STEPS_PER_SECOND_AND_ADDRESS_MAX: u32 = 50;
 const STEPS_AT_ONCE_MAX: usize = 256;
-/// A code works once, so the node waits for an election instead of failing.
+/// How long to wait for a leader. An authorization code works only once, so the node waits for an election instead of failing.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const RETRY_DELAY: Duration = Duration::from_millis(300);
 /// Lifetime of the request key, which covers all tries.
@@ -93,7 +94,7 @@ impl SignOn for SignOnService {
         let ticket = ticket.ok_or_else(|| {
             refusal("it took too long, or began in another browser, tab or address; try again".to_owned())
         })?;
-        // Only now: without the right state, any link could put its own text on the page.
+        // Show the provider's error only after `state` is verified. Otherwise any link could put its own message on the page.
         let code = code.map_err(|error| status::failure(FailureKind::Denied, error))?;
         let client_secret = self.client_secret(name)?;
         let client = (&provider, client_secret.as_ref().and_then(|secret| str::from_utf8(secret).ok()));
@@ -157,7 +158,7 @@ impl SignOnService {
         serde_json::from_slice(&json).ok()
     }
 
-    /// Returns nothing for a public client.
+    /// Returns the decrypted client secret of a provider, or `None` for a public client.
     fn client_secret(&self, provider: &str) -> Result<Option<Zeroizing<Vec<u8>>>, Status> {
         let view = self.api.replica.view();
         let Some(secret) = state::client_secret(&view, provider).or_stop() else {
@@ -195,7 +196,7 @@ impl SignOnService {
     }
 }
 
-/// A ticket opens only for its own provider. No secret has this version.
+/// Returns the id under which a provider's tickets are encrypted. No real secret has this version.
 fn ticket_place(provider: &str) -> SecretId<'_> {
     SecretId::of_provider(provider, u64::MAX)
 }

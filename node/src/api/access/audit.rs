@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep};
 
 /// Longest wait for new lines.
 const WAIT_MS_MAX: u32 = 60_000;
-/// Interval between looks for new lines.
+/// How often to check for new lines.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A line with its part and number.
@@ -28,7 +28,7 @@ struct Query {
     /// One part, or both.
     logs: Vec<AuditLogPart>,
     from: u64,
-    /// Replaces `from`.
+    /// If set, reading begins at this time instead of at `from`.
     since: Option<Timestamp>,
     limit: usize,
 }
@@ -105,7 +105,7 @@ impl Query {
         head: &AuditLogPosition,
         first: u64,
     ) -> Result<Vec<NumberedLine>, StorageFault> {
-        // The first key of a part begins at number 0.
+        // No line with this number has been written yet.
         if first >= head.next {
             return Ok(Vec::new());
         }

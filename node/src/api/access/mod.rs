@@ -1,5 +1,5 @@
-//! The gRPC service for access records: tokens, rules of namespaces, secrets, cluster keys and the audit log. Each call delegates to a function
-//! in a module below.
+//! The gRPC service for access records: tokens, rules of namespaces, secrets, cluster keys and the audit log. Each call delegates to a
+//! function in a module below.
 
 mod audit;
 mod namespaces;
@@ -45,7 +45,7 @@ serve! {
 
     async fn report(&self, request: Request<ReportRequest>) -> RpcResult<ReportReply> {
         let (api, call) = self.split(request)?;
-        // Users with a token could otherwise write what they want into the audit log.
+        // Only nodes may report. Otherwise any user with a token could forge lines of the audit log.
         if !matches!(api.caller.principal, Principal::Key { .. }) {
             let problem = "only nodes report, which have the cluster key".to_owned();
             return Err(status::from_reject(&Rejection::Denied { problem }));

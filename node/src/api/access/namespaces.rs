@@ -24,7 +24,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetNamespaceRequest) -> Resul
     context.propose(api, Command::Access(Box::new(set))).await?;
     let key = Key::Namespace(&call.name);
     let namespace: Option<Namespace> = read_record(&api.replica.view(), &key).or_stop();
-    // It may have been deleted meanwhile.
+    // The namespace may have been deleted meanwhile. Its generation is then 0.
     Ok(v1::Namespace {
         name: call.name,
         rules: Some(rules_to_wire(&rules)),

@@ -17,11 +17,11 @@ use sched_proto::convert::access::{provider_from_wire, provider_to_wire, secret_
 use sched_proto::convert::from_wire;
 use sched_proto::v1;
 
-/// Size of a provider with its rules. Tokens contain the grants of rules, and each call reads its token.
+/// Maximum size of a provider with its rules. It keeps tokens small: they copy the grants of the rules, and each call reads its token.
 const PROVIDER_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Result<v1::Provider, ApiError> {
-    // The hash of a request is stored. Without the cluster key, it must not help to guess the secret.
+    // The hash of the request is stored. Mix the secret with the cluster key first, so that the hash does not help to guess the secret.
     let secret = std::mem::take(&mut call.client_secret);
     let mut context = api.take_request_key(&mut call)?;
     let mixed = api.keys.newest_cluster_key().derive_secret_encryption_key(secret.as_bytes(), "", "", context.content);
@@ -33,7 +33,7 @@ pub(super) async fn set(api: &CallerApi, mut call: v1::SetProviderRequest) -> Re
     api.read_barrier().await?;
     if context.reply_for_repeated_request(&api.replica.view(), Call::SetProvider)?.is_none() {
         let old = state::providers(&api.replica.view()).or_stop().remove(&name).unwrap_or_default();
-        // Rules can change while the provider is down.
+        // Contact the provider only if the issuer is new, so that rules can be changed while the provider is down.
         if old.issuer != provider.issuer {
             oidc::discover(&provider.issuer).await.map_err(|problem| Rejection::invalid("issuer", problem))?;
         }

@@ -22,7 +22,7 @@ use sched_proto::v1::{
 use sched_raft::ProposeError;
 use sched_trust::ClusterKey;
 
-/// Attempts to set a secret while others change it.
+/// How often to try setting a secret when concurrent changes conflict with it.
 const TRIES_ON_CONFLICT_MAX: usize = 5;
 /// Bytes that encryption adds to a value.
 const ENCRYPTION_TAG_BYTES: usize = 16;
@@ -32,7 +32,7 @@ pub(in crate::api) fn namespace_or_default(name: String) -> String {
 }
 
 pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<SetSecretReply, ApiError> {
-    // The hash of a request is stored, and would help to guess the value.
+    // Take the value out before the request is hashed: the hash is stored, and would help to guess the value.
     let value = std::mem::take(&mut call.value);
     let context = api.take_request_key(&mut call)?;
     let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
@@ -41,7 +41,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<S
     }
     let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
     api.caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;
-    // A new value keeps the limit of the old one. If that changes meanwhile, so does the version, and this is read again.
+    // If the call names no hosts, the secret keeps its allowed hosts. Each try reads them again, so a concurrent change is not lost.
     let old_hosts = || {
         let old = read_record(&api.replica.view(), &Key::Secret(&new.namespace, &new.name)).or_stop();
         old.map_or(AllowList::ANY, |old: Secret| old.hosts)
@@ -100,7 +100,7 @@ pub(in crate::api) struct NewSecret {
 }
 
 impl NewSecret {
-    /// Checks what decides about the size of the command. `apply` checks the rest.
+    /// Checks the name and the size of the value, which bound the size of the command. `apply` checks the rest.
     fn check(&self) -> Result<(), Rejection> {
         validate::validate_name("name", &self.name)?;
         let (size, most) = (self.value.len(), SECRET_BYTES_MAX - ENCRYPTION_TAG_BYTES);
@@ -112,7 +112,7 @@ impl NewSecret {
 
     /// Adds the value to the hash of the request. Without the cluster key, a guess cannot be checked.
     fn content_hash(&self, key: &ClusterKey, request: u64) -> u64 {
-        // Versions begin at 1, so this key encrypts nothing.
+        // Version 0 is safe to use for hashing: real versions begin at 1, so no secret is encrypted with this derived key.
         let mixed = key.derive_secret_encryption_key(&self.value, &self.namespace, &self.name, 0);
         hash::stable_hash(&[&request.to_be_bytes()[..], &mixed[..]].concat())
     }

@@ -7,8 +7,9 @@
 //!    stored it.
 //! 3. The leader encrypts all secrets again.
 //!
-//! The old key signs the new one, so the fingerprints that clients know stay valid. With `now`, the new key stands alone, and the older ones are
-//! invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the leader.
+//! The old key signs the new one, so the fingerprints that clients know stay valid. With `now`, the new key stands alone, and the older
+//! ones are invalidated after the steps above. Before, a majority must have stored the new key: the only copy could be lost with the
+//! leader.
 //!
 //! `revoke_tokens` is part of the first command, so that no token fetches the new key, and of the last one, because the old key can create
 //! tokens until then.
@@ -32,7 +33,7 @@ use tower::BoxError;
 
 /// How long a call waits until a majority has stored the new key. The client calls again.
 const KEY_REPLICATION_TIMEOUT: Duration = Duration::from_secs(5);
-/// Interval between looks at who has stored it.
+/// How often to check which members have stored the new key.
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) async fn get_key_status(api: &CallerApi, _: GetTrustRequest) -> Result<TrustReply, ApiError> {
@@ -91,7 +92,7 @@ pub(super) async fn rotate_cluster_key(api: &CallerApi, mut call: RotateKeyReque
         context.propose(api, add_key(api.keys.fingerprint(), true)).await?;
         tracing::warn!(by = api.caller.access.name, "the older cluster keys were invalidated");
     }
-    // The caller may have authenticated with a key that is invalid now, and needs the new fingerprint.
+    // Do not authorize again: the caller's key may have just become invalid, and the caller still needs the new fingerprint.
     let mut reply = current_trust_reply(api).await?;
     if call.now {
         reply.valid_tokens = state::describe_valid_tokens(&api.replica.view()).or_stop();
@@ -130,7 +131,7 @@ async fn create_cluster_key(api: &ApiContext, alone: bool) -> Result<Fingerprint
     })?)
 }
 
-/// Checks that a key can be added. The leader's own must be the newest one, unless that one may be lost, because no majority has stored it.
+/// Checks that a key can be added. The leader must have the newest key, unless no majority has stored that key, which may then be lost.
 fn check_can_add_key(trust: &ClusterKeyRecord, own: Fingerprint, is_safe: bool) -> Result<(), Rejection> {
     let newest = trust.keys.get(&trust.epoch());
     if newest != Some(&own.0) && (is_safe || newest.is_none()) {

@@ -1,5 +1,5 @@
-//! Checks ID tokens. `jsonwebtoken` reads tokens and keys, and checks issuer and audience. It gets its cryptography from `ring`, because its
-//! own choices are the crate `rsa` and a second C library. Times are compared here, with the node's clock.
+//! Checks ID tokens. `jsonwebtoken` reads tokens and keys, and checks issuer and audience. It gets its cryptography from `ring`, because
+//! its own choices are the crate `rsa` and a second C library. Times are compared here, with the node's clock.
 
 use jsonwebtoken::crypto::{CryptoProvider, JwtVerifier, KeyUtils};
 use jsonwebtoken::errors::ErrorKind;
@@ -105,7 +105,7 @@ impl signature::Verifier<Vec<u8>> for RingVerifier {
     fn verify(&self, message: &[u8], signature: &Vec<u8>) -> Result<(), signature::Error> {
         let verified = match (self.0, self.1.kind()) {
             (Algorithm::RS256, DecodingKeyKind::RsaModulusExponent { n, e }) => {
-                // Some libraries write a sign byte (RFC 7518, 6.3.1.1), which `ring` refuses.
+                // Some libraries write a sign byte (RFC 7518, 6.3.1.1), which `ring` rejects.
                 let (n, e) = (n.strip_prefix(&[0]).unwrap_or(n), e.as_slice());
                 RsaPublicKeyComponents { n, e }.verify(&RSA_PKCS1_2048_8192_SHA256, message, signature)
             }

@@ -1,7 +1,8 @@
 //! The dispatcher's index of the ready list.
 //!
-//! The list has a *part* for each class of demands and each priority. The index knows where each part begins, so no read passes over deleted
-//! entries. A part is read only if it got a run, or if a worker that fits it got a free slot. So parts without a worker cost nothing.
+//! The list has a *part* for each class of requirements and each priority. The index knows where each part begins, so no read passes over
+//! deleted entries. A part is read only if it got a run, or if a worker that fits it got a free slot. So parts without a worker cost
+//! nothing.
 //!
 //! The next slot goes to the namespace that has fewest ([`crate::shares`]). Priority and due time order the runs within a namespace.
 
@@ -28,14 +29,14 @@ type PartitionId = (u64, i8);
 /// Order of the runs within a part.
 type SortKey = (Timestamp, RunId);
 
-/// After all runs.
+/// A key that sorts after all runs.
 const SORT_KEY_MAX: SortKey = (Timestamp::MAX, RunId::new(TaskId(u64::MAX), u64::MAX));
 
 /// A part that may have runs.
 struct ReadyListPartition {
     /// All ready runs before this are being assigned.
     head: SortKey,
-    /// Absent until a run of the part is read.
+    /// What the runs of this part require of a worker; `None` until one of the runs is read.
     demands: Option<WorkerRequirements>,
 }
 
@@ -52,7 +53,7 @@ type PartitionRank = (i8, Reverse<SortKey>, u64);
 #[derive(Default)]
 struct Candidates {
     parts: BTreeMap<Option<QuotaKey>, BinaryHeap<PartitionRank>>,
-    /// Namespaces by their last known standing, which only grows during a round.
+    /// Namespaces in the order in which they get slots. An entry can be outdated, but its namespace only moves back during a round.
     order: BTreeSet<(Standing, Option<QuotaKey>)>,
 }
 
@@ -88,7 +89,7 @@ impl Candidates {
 #[derive(Default)]
 pub(super) struct ReadyList {
     parts: BTreeMap<PartitionId, ReadyListPartition>,
-    /// Parts with known demands, by queue, except those of children.
+    /// Parts with known requirements, by queue, except those of children.
     by_queue: BTreeMap<String, BTreeSet<PartitionId>>,
     /// Parts of children, by worker. There can be as many as workers.
     by_worker: BTreeMap<String, BTreeSet<PartitionId>>,
@@ -139,7 +140,7 @@ impl ReadyList {
     /// Takes back a run that was not assigned. It may still be ready.
     pub(super) fn requeue(&mut self, planned: &PlannedAssignment) {
         let latest = self.assigning.remove(&planned.item.run);
-        // Two classes can have the same number, so the demands may have been those of another run.
+        // Different requirements can hash to the same class, so the cached requirements may belong to another run.
         self.forget_worker_requirements((planned.place.class, planned.place.priority));
         self.add(latest.unwrap_or(planned.place));
     }
@@ -188,7 +189,8 @@ impl ReadyList {
         slots: &mut Slots<'_>,
     ) -> Result<Vec<PlannedAssignment>, StorageFault> {
         let mut planned = Vec::new();
-        // Parts that the search has not found yet may have higher priorities. It takes one round unless there are hundreds.
+        // Continue the scan first, because undiscovered parts may have higher priorities. It ends in one round unless there are hundreds of
+        // parts.
         self.continue_full_scan(view)?;
         self.changed.append(&mut self.waiting);
         let mut waiting = Vec::new();
@@ -215,9 +217,9 @@ impl ReadyList {
             let session = part.demands.as_ref().map(choose);
             let page = pages.entry(id).or_default();
             match (session, page.front()) {
-                // A freed slot marks the part again.
+                // No worker is free. The part is marked as changed again when a slot is freed.
                 (Some(None), _) if waiting.is_empty() => continue,
-                // The runs that hold it back may go elsewhere.
+                // Try this part again in the next round: the waiting runs that keep it from being prefetched may get other workers.
                 (Some(None), _) => {
                     self.waiting.insert(id);
                     continue;
@@ -254,7 +256,7 @@ impl ReadyList {
         Ok(planned)
     }
 
-    /// Returns the first runs of a part, followed by [`SORT_KEY_MAX`] if it has no others. Updates its head and its demands.
+    /// Returns the first runs of a part, followed by [`SORT_KEY_MAX`] if it has no others. Updates its head and its requirements.
     fn read_partition(&mut self, view: &impl View, id: PartitionId) -> Result<VecDeque<SortKey>, StorageFault> {
         let mut page = VecDeque::with_capacity(ENTRIES_PER_PARTITION_READ);
         let Some(part) = self.parts.get_mut(&id) else {

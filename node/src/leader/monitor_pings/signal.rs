@@ -1,4 +1,4 @@
-//! Signals to monitoring services.
+//! Pings to monitoring services.
 
 use crate::state;
 use reqwest::Url;
@@ -11,10 +11,10 @@ use sched_core::tables::View;
 use sched_core::trace::TraceContext;
 use sched_core::{StorageFault, Timestamp};
 
-/// A signal to a monitoring service.
+/// A ping to a monitoring service.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct MonitorPing {
-    /// Address of the check.
+    /// URL of the check.
     pub(super) url: String,
     /// Last part of the path; empty for success.
     pub(super) event: &'static str,
@@ -31,7 +31,7 @@ pub(super) struct MonitorPing {
 }
 
 impl MonitorPing {
-    /// Returns the signal that the scheduler works.
+    /// Returns the ping that the scheduler works.
     pub(super) fn for_cluster(url: &str) -> Self {
         Self {
             url: url.to_owned(),
@@ -41,7 +41,7 @@ impl MonitorPing {
         }
     }
 
-    /// Returns the address for this event, or `None` if that of the check is invalid.
+    /// Returns the URL for this event, or `None` if that of the check is invalid.
     pub(super) fn address(&self) -> Option<Url> {
         let mut address = Url::parse(&self.url).ok()?;
         if !self.event.is_empty() {
@@ -59,7 +59,7 @@ impl MonitorPing {
     }
 }
 
-/// Returns the signal for the start or the end of a run. There is none if it or its task was deleted or has changed meanwhile.
+/// Returns the ping for the start or the end of a run. There is none if it or its task was deleted or has changed meanwhile.
 pub(super) fn ping_for_run(view: &impl View, id: RunId, ended: bool) -> Result<Option<MonitorPing>, StorageFault> {
     let (Some(run), Some(status)) = (state::read_run(view, id)?, state::read_task_status(view, id.task)?) else {
         return Ok(None);

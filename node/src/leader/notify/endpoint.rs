@@ -1,4 +1,4 @@
-//! The address and format of a receiver.
+//! The URL and format of a receiver.
 
 use crate::leader::starts::decrypt_secret;
 use crate::rules::check_recipient;
@@ -14,15 +14,15 @@ use sched_core::task::{NotifyTarget, check_address, signing_secrets};
 use sched_core::text::MASK;
 
 const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
-/// Shorter parts of an address are words such as `hooks`, not tokens.
+/// Shorter parts of a URL are words such as `hooks`, not tokens.
 const SECRET_PART_BYTES_MIN: usize = 8;
 
-/// A checked address. It is a secret, so it has no `Debug`.
+/// A checked URL. It is a secret, so it has no `Debug`.
 pub(crate) struct Endpoint {
     pub(crate) format: Format,
     /// Where requests go.
     pub(super) url: Url,
-    /// The part of the address that belongs into the message: ntfy's topic, PagerDuty's routing key, or the recipient of a mail.
+    /// The part of the URL that belongs into the message: ntfy's topic, PagerDuty's routing key, or the recipient of a mail.
     pub(super) recipient: String,
     /// Keys that sign a webhook.
     pub(super) secrets: Vec<Bytes>,
@@ -31,7 +31,7 @@ pub(crate) struct Endpoint {
 }
 
 impl Endpoint {
-    /// Checks an address. Without a format, the address decides.
+    /// Checks a URL. Without a format, the URL decides.
     pub(crate) fn parse(address: &str, format: Option<Format>) -> Result<Self, String> {
         check_address(address)?;
         let mut url = Url::parse(address).map_err(|error| format!("is not an address: {error}"))?;
@@ -65,7 +65,7 @@ impl Endpoint {
         Ok(Self { format, url, recipient, secrets: Vec::new(), rules: NamespaceRules::default() })
     }
 
-    /// Checks an address in a task. Only channels track incidents.
+    /// Checks a URL in a task. Only channels track incidents.
     pub(crate) fn parse_own(address: &str) -> Result<Self, String> {
         let format = Url::parse(address).ok().map(|url| guess_format(&url));
         if format.is_some_and(Format::tracks_incidents) {
@@ -74,7 +74,7 @@ impl Endpoint {
         Self::parse(address, format)
     }
 
-    /// Finds the endpoint of a receiver. An operator has chosen the address of a channel, so no rules of a namespace apply to it.
+    /// Finds the endpoint of a receiver. An operator has chosen the URL of a channel, so no rules of a namespace apply to it.
     pub(super) fn resolve(
         shared: &SharedNodeState,
         view: &impl View,
@@ -100,7 +100,7 @@ impl Endpoint {
         }
     }
 
-    /// Loads the secrets of a namespace that the address names for its signature.
+    /// Loads the secrets of a namespace that the URL names for its signature.
     pub(crate) fn with_secrets(
         mut self,
         shared: &SharedNodeState,
@@ -116,7 +116,7 @@ impl Endpoint {
         Ok(self)
     }
 
-    /// Returns the part of the address that viewers may see.
+    /// Returns the part of the URL that viewers may see.
     pub(crate) fn destination(&self) -> String {
         match self.format {
             Format::Mail => format!("mailto:{}", self.recipient),
@@ -124,7 +124,7 @@ impl Endpoint {
         }
     }
 
-    /// Hides the address in an answer. Web servers repeat the path in their errors, and viewers read those.
+    /// Hides the URL in a response. Web servers repeat the path in their errors, and viewers read those.
     pub(super) fn mask(&self, answer: &str) -> String {
         let (path, query) = (self.url.path(), self.url.query().unwrap_or_default());
         let whole = [path, query, self.url.username(), self.url.password().unwrap_or_default(), &self.recipient];

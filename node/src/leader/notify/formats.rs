@@ -29,7 +29,7 @@ pub(super) enum Body {
 pub(super) fn items_max(format: Format) -> usize {
     match format {
         Format::PagerDuty => 1,
-        // These get all details of each, and web servers usually accept 1 MiB.
+        // These formats include all details of each notification, and web servers usually accept only 1 MiB.
         Format::Webhook | Format::Alertmanager => 200,
         _ => 2000,
     }
@@ -75,7 +75,7 @@ fn webhook(message: &Message) -> Value {
         [item] if matches!(item.notice.event, Event::End { .. }) => webhook_fields(item),
         items => json!({"event": "problems", "problems": items.iter().map(webhook_fields).collect::<Value>()}),
     };
-    // The address may belong to a chat, of which Discord has the lowest limit.
+    // The URL may belong to a chat, of which Discord has the lowest limit.
     body["text"] = slack_text(message, DISCORD_CONTENT_CHARS_MAX).into();
     body
 }
@@ -124,7 +124,7 @@ fn discord(message: &Message) -> Value {
     json!({"content": content, "allowed_mentions": {"parse": []}})
 }
 
-/// Unlike a `TextBlock`, a `TextRun` has no Markdown.
+/// Returns a card for Teams. It uses `TextRun`, because a `TextBlock` would interpret the output of a run as Markdown.
 fn teams(message: &Message) -> Value {
     let block = |text: &str, font: &str| json!({"type": "RichTextBlock", "spacing": "Small", "inlines": [{"type": "TextRun", "text": text, "fontType": font}]});
     let write = |text: &Text| {
@@ -169,7 +169,7 @@ fn alertmanager(message: &Message, item: &Item) -> Option<Value> {
         return None;
     };
     let ends_at = message.now.plus_millis(if item.is_closed() { -ALERT_END_MARGIN_MS } else { ALERT_LIFETIME_MS });
-    // Its templates pass text on to Slack without escaping it.
+    // Alertmanager's templates pass text on to Slack without escaping it, so break Slack's mentions.
     let annotation = |text: &str| defuse(text).replace("<!", "< !");
     Some(json!({
         "labels": {

@@ -9,12 +9,12 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A lane that gathers sends when nothing has come for this long,
+/// A lane that gathers notifications sends them when no new one has arrived for this long.
 const QUIET_PERIOD: Duration = Duration::from_secs(5);
-/// or when its oldest notification has waited this long.
+/// Longest time that a notification waits in a lane for others to join its message.
 const GATHERING_PERIOD_MAX: Duration = Duration::from_secs(30);
 
-/// The way of a notification.
+/// Where a notification goes, and how it is combined with others into messages.
 #[derive(Clone, Debug)]
 pub(super) struct Destination {
     pub(super) lane: QuotaKey,
@@ -26,7 +26,7 @@ pub(super) struct Destination {
     pub(super) items_max: usize,
     /// Whether it reports the end of a run.
     pub(super) is_end: bool,
-    /// Whether each namespace gets a message of its own, because the receiver has refused a shared one.
+    /// Whether each namespace gets a message of its own, because the receiver has rejected a shared one.
     pub(super) is_split: bool,
 }
 
@@ -44,7 +44,7 @@ pub(super) struct Batch {
 
 struct Lane {
     destination: Destination,
-    /// Numbers, each with its namespace and its place in that share.
+    /// The numbers of the waiting notifications, each with its namespace and a permit from that namespace's share.
     waiting: VecDeque<(u64, QuotaKey, Permit)>,
     /// When the first and the last notification came, if a message is wanted.
     arrivals: Option<(Instant, Instant)>,

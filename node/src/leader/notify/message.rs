@@ -92,7 +92,7 @@ pub(super) struct Message {
     pub(super) items: Vec<Item>,
     /// Id of the cluster.
     pub(super) cluster: String,
-    /// Address of the dashboard.
+    /// URL of the dashboard.
     pub(super) dashboard: String,
     pub(super) now: Timestamp,
 }

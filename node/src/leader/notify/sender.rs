@@ -16,9 +16,9 @@ use sched_worker::executors::{MailExecutor, MailOptions, Outcome, egress_client,
 use std::fmt;
 use std::time::Duration;
 
-/// Timeout for one request, with its answer.
+/// Timeout for one request, with its response.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
-/// How much of an answer is read, and how much of it is shown.
+/// How much of a response is read, and how much of it is shown.
 const ANSWER_BYTES_MAX: usize = 4096;
 const ANSWER_CHARS_MAX: usize = 300;
 
@@ -32,7 +32,7 @@ pub(super) enum SendOutcome {
     Refused(Answer),
 }
 
-/// The receiver's answer, or the reason why there was none.
+/// The receiver's response, or the reason why there was none.
 #[derive(Default)]
 pub(super) struct Answer {
     /// What happened, in our words. Everyone who uses the receiver may read it.
@@ -77,7 +77,7 @@ impl Sender {
         Self { mail: MailExecutor::new(options.clone(), clock), options }
     }
 
-    /// Sends messages in order, up to the first one that must be repeated. A refusal of one counts for all.
+    /// Sends messages in order, up to the first one that must be repeated. A rejection of one counts for all.
     pub(super) async fn send_all(&self, to: &Endpoint, messages: &[Message]) -> SendOutcome {
         let mut outcome = SendOutcome::Taken(Answer::default());
         for message in messages {
@@ -102,7 +102,7 @@ impl Sender {
 
     async fn send_mail(&self, id: &str, mail: MailAction) -> SendOutcome {
         if let Err(problem) = check_relay(&self.options) {
-            // The next leader may have one.
+            // Try again later, because the next leader may have a mail relay.
             return SendOutcome::Later(Answer::new(problem));
         }
         let (mail, id) = (Action::Mail(mail), message_id(&format!("notify-{id}"), &(self.options.cluster)()));
@@ -116,7 +116,7 @@ impl Sender {
 
 /// Posts a message with the headers of Standard Webhooks.
 async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
-    // It dials only addresses that the rules allow, whatever the name resolves to.
+    // The client dials only addresses that the rules allow, whatever the name resolves to.
     let client = match egress_client(&to.rules.egress_rule()) {
         Ok(client) => client,
         Err(problem) => return SendOutcome::Refused(Answer::new(problem)),
@@ -145,7 +145,7 @@ async fn post(to: &Endpoint, id: &str, body: String) -> SendOutcome {
     }
 }
 
-/// Returns the beginning of an answer's body, as one line.
+/// Returns the beginning of a response's body, as one line.
 async fn read_answer(mut answer: Response) -> String {
     let mut body = Vec::new();
     while body.len() < ANSWER_BYTES_MAX

@@ -1,7 +1,7 @@
 //! Signatures of webhooks, as in Standard Webhooks: receivers check them with a library.
 //!
-//! The receiver and the cluster share a secret, `whsec_` with a key in base64. The signature covers the id, the time and the body. While the
-//! secret is exchanged, two of them sign each notification.
+//! The receiver and the cluster share a secret, `whsec_` with a key in base64. The signature covers the id, the time and the body. While
+//! the secret is exchanged, two of them sign each notification.
 
 use bytes::Bytes;
 use data_encoding::{BASE64, BASE64_NOPAD};

@@ -27,16 +27,17 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 use tonic::Status;
 
-/// Longest wait of a worker that holds attempts. Its contact counts from the sending of a poll, so it is up to two waits old.
+/// Longest wait of a poll whose worker holds attempts. It is short, because the worker counts its lease from when it sent its last
+/// confirmed poll, which can be two waits ago.
 const BUSY_WAIT_MAX: Duration = Duration::from_secs(1);
-/// Size of the starts in one answer, which must pass a slow link in time. The next poll gets the others.
+/// Size of the starts in one reply, which must pass a slow link in time. The next poll gets the others.
 const START_BYTES_MAX: usize = 256 * 1024;
 /// Longest wait of a run that must be alone for the end of its worker's other runs. The worker's free slots stay empty meanwhile.
 const LONE_RUN_WAIT_MS_MAX: i64 = 60_000;
 
 /// A checked poll.
 pub(super) struct Poll {
-    /// Without attempts.
+    /// The worker's Hello, without the list of held attempts.
     hello: Hello,
     running: BTreeSet<AttemptKey>,
     ended: BTreeSet<AttemptKey>,
@@ -108,7 +109,7 @@ pub(super) struct PolledConnection {
     messages: mpsc::Receiver<Result<ToWorker, Status>>,
     /// No poll was answered yet.
     is_new: bool,
-    /// The last answer has freed a slot. The next poll is confirmed at once, so that a start need not wait for that.
+    /// The last reply has freed a slot. The next poll is confirmed at once, so that a start need not wait for that.
     expects_start: bool,
     /// Newest poll that a quorum has confirmed.
     confirmed_seq: Option<u64>,
@@ -116,7 +117,7 @@ pub(super) struct PolledConnection {
     offered: BTreeMap<AttemptKey, pb::Run>,
     /// Running attempts of the last poll.
     running: BTreeSet<AttemptKey>,
-    /// Attempts to stop, and whether an answer has named them.
+    /// Attempts to stop, and whether a reply has named them.
     stopping: BTreeMap<AttemptKey, bool>,
     recorded: BTreeSet<AttemptKey>,
     readers: OutputReaders,
@@ -150,7 +151,7 @@ impl PolledConnection {
         })
     }
 
-    /// Whether a poll needs no new opening.
+    /// Whether this connection can serve a poll without opening the session again.
     pub(super) fn can_serve(&self, poll: &Poll) -> bool {
         self.hello == poll.hello && !self.worker.link.is_closed()
     }
@@ -204,7 +205,7 @@ impl PolledConnection {
     /// Notes what the worker holds, and returns the poll as a message of a stream.
     fn accept(&mut self, poll: &mut Poll) -> FromWorker {
         let view = self.term.replica.shared_view();
-        // A late poll may have opened the session, without these attempts.
+        // Check newly listed attempts against the tables: a delayed poll that did not list them may have opened the session.
         for key @ (token, run) in poll.running.difference(&self.running).filter(|key| !self.offered.contains_key(key)) {
             let run = state::read_run(&view, *run).or_stop();
             if decide_held_attempt_action(run.as_ref(), *token, self.worker.session, poll.journal())
@@ -230,7 +231,7 @@ impl PolledConnection {
             }
         }
         let before = std::mem::replace(&mut self.running, poll.running.clone());
-        // Otherwise such a run would wait for as long as its worker polls.
+        // Report attempts that the worker no longer lists as lost. Otherwise their runs would hang for as long as the worker polls.
         completed.extend(before.iter().filter(|key| !poll.lists(key)).map(report_forgotten));
         FromWorker {
             completed,
@@ -284,7 +285,8 @@ impl PolledConnection {
     async fn find_starts(&mut self) -> Vec<pb::Run> {
         let (mut start, mut bytes, mut message) = (Vec::new(), 0, FromWorker::default());
         let view = self.term.replica.shared_view();
-        // A poll that creates a session may be a late one of a worker that has left. A grant would make the run LOST.
+        // Grant nothing to the poll that created the session. It may be a delayed poll of a worker that has left, and a granted run would
+        // become LOST.
         let may_grant = !self.is_new || self.worker.opened_at_position != self.worker.session.0;
         let has_several = self.running.len() + self.offered.len() > 1;
         self.offered.retain(|key @ (token, run), offer| {

@@ -12,7 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A worker that has not sent an output after this time, beyond the wait that the reader allows, has none.
+/// How long to wait for a worker's output, in addition to the reader's own wait, before assuming that there is none.
 const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
 
 struct Reader {

@@ -1,7 +1,8 @@
 //! Finds the queues of applications that stand still: due runs wait for five minutes, and none ends.
 //!
 //! The test is this symptom, because its causes cannot be listed: a worker can be connected, and still get nothing done. A run waits in a
-//! [line](Run::queue_line), which is its queue or its group. One waiting run is kept as the *witness* of each line, so a round reads no backlog.
+//! [line](Run::queue_line), which is its queue or its group. One waiting run is kept as the *witness* of each line, so a round reads no
+//! backlog.
 //!
 //! The problem stays open until nothing waits, or runs have kept ending for five minutes. Otherwise a backlog of long jobs, or one behind
 //! a slow rate, would send two messages for each run.
@@ -149,7 +150,7 @@ fn is_reported_as_recovering(view: &impl View, run: &Run, known: &[Problem]) -> 
     Ok(known.iter().any(|problem| problem.report.run.is_none() && Some(&problem.id) == id.as_ref()))
 }
 
-/// Whether a run is due, and does not get to work. A pause and the delay of a try are intended.
+/// Whether a run is due but makes no progress. Paused runs and retry delays do not count, because those waits are intended.
 fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, StorageFault> {
     let is_snooze_near = |attempt: &Attempt, start: Timestamp| {
         attempt.ended == Some(AttemptEnd::Snoozed) && now.millis_since(start).abs() <= SHORT_SNOOZE_MS_MAX
@@ -167,7 +168,7 @@ fn is_waiting(view: &impl View, run: &Run, now: Timestamp) -> Result<bool, Stora
     })
 }
 
-/// The report names no run, so it is not written again for each new witness.
+/// Returns the report for a queue that moves again. It names no run, so it need not be rewritten when the waiting runs change.
 fn describe_recovery(witness: &Run) -> Report {
     let message =
         "has stood still, and moves again. This is over when no run waits, or after five minutes of progress.";

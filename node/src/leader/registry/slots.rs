@@ -1,7 +1,7 @@
 //! The slots of workers: which runs have them, and which worker gets the next run.
 //!
-//! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue and
-//! load, so a choice does not depend on the number of workers, unless it needs certain labels.
+//! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue
+//! and load, so a choice does not depend on the number of workers, unless it needs certain labels.
 //!
 //! Each slot counts for the [share](crate::shares) of its run's namespace.
 
@@ -25,7 +25,7 @@ type AssignmentRank = (bool, u32, SessionId);
 pub(super) struct FreeSlotIndex {
     /// By queue. The empty name stands for runs without one.
     by_queue: BTreeMap<String, BTreeSet<AssignmentRank>>,
-    /// Those that got a free slot since the dispatcher's last round.
+    /// Workers that got a free slot since the dispatcher's last round.
     freed: BTreeSet<SessionId>,
     /// The dispatcher knows runs that may fit free slots.
     has_backlog: bool,
@@ -33,9 +33,9 @@ pub(super) struct FreeSlotIndex {
 
 /// The slot of a run.
 pub(super) struct HeldSlot {
-    /// Absent while the run is being assigned.
+    /// The attempt's token; `None` while the run is being assigned.
     token: Option<AttemptToken>,
-    /// Its places in the counts of namespaces and of backfills.
+    /// Permits that count this slot for its namespace and, if the run is a backfill, for the backfills.
     _permits: (Permit, Option<Permit>),
 }
 
@@ -48,7 +48,7 @@ pub(super) struct SlotShares {
     limits: BTreeMap<QuotaKey, Option<u64>>,
 }
 
-/// Returns the holder for the backfills of a namespace that need the same workers.
+/// Returns the key under which the backfills of a namespace that need the same workers are counted.
 fn backfill_key(demands: &WorkerRequirements) -> QuotaKey {
     let workers = (&demands.queue, &demands.placement.require, &demands.worker);
     QuotaKey::from_name(&format!("{} {workers:?}", demands.namespace))
@@ -247,7 +247,7 @@ impl Slots<'_> {
         if had_none { self.reload(view) } else { Ok(()) }
     }
 
-    /// Whether a worker may take runs with these demands.
+    /// Whether a worker may take runs with these requirements.
     pub(in crate::leader) fn matches_demands(&self, id: SessionId, demands: &WorkerRequirements) -> bool {
         self.0.sessions.get(&id).is_some_and(|entry| entry.meets_requirements(demands))
     }

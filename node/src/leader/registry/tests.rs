@@ -13,7 +13,7 @@ fn connect(registry: &WorkerRegistry, index: u64, opened: SessionParams, link: &
     registry.attach_link(session(index), opened, link, MemTables::new).unwrap()
 }
 
-/// Plans a run with these demands, and returns the index of its session.
+/// Plans a run with these requirements, and returns the index of its session.
 fn place_run(registry: &WorkerRegistry, n: u64, demands: &WorkerRequirements) -> Option<u64> {
     let mut slots = registry.slots();
     let chosen = slots.choose_worker(demands)?;

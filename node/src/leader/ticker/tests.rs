@@ -324,7 +324,7 @@ fn refused_occurrences_are_not_counted() {
     let items = cluster.plan(&mut planner(), 0, 100_000).fires;
     let missed = items[0].missed.as_ref().unwrap().count;
     let counters = Counters::default();
-    // The plan is proposed again, as after a lost answer.
+    // The plan is proposed again, as after a lost reply.
     for refused in [0, 1] {
         let reply = cluster.apply(100_000, fire_command(items.clone()));
         assert_eq!(record_fire_result(&counters, 1, items.len(), Some(Ok(reply))), refused);

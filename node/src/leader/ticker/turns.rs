@@ -3,8 +3,8 @@
 //! The waiting queue is ordered by priority and time, so one namespace with more due tasks than the leader can fire would keep all others
 //! waiting for ever. While a backlog lasts, some rounds therefore leave out the namespace at its front.
 //!
-//! Keys have no namespace, so such a round searches a part of the due entries, and the next one continues there. The search goes backwards in
-//! time: a task that is fired moves forwards, so it cannot keep the search from ending.
+//! Keys have no namespace, so such a round searches a part of the due entries, and the next one continues there. The search goes backwards
+//! in time: a task that is fired moves forwards, so it cannot keep the search from ending.
 
 use super::{EarliestDueByPriority, decode_entry, read_waiting_status};
 use sched_core::limits::ITEMS_PER_COMMAND_MAX;
