@@ -15,13 +15,13 @@ use crate::plan::{WorkerRequirements, next_after_pause, next_run};
 use crate::rate::StartLog;
 use crate::reason::RunReason;
 use crate::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
-use crate::run::{AttemptEnd, Run, RunOrigin, RunState};
+use crate::run::{AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
 use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 use crate::tables::{
     GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_trailing_number, keys, read_record,
 };
-use crate::task::{NextRun, OverlapPolicy, RunOutcome, ScheduleKind, TaskState, TaskStatus};
+use crate::task::{NextRun, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Maximum number of runs and ledger lines to describe.

@@ -6,7 +6,7 @@
 
 mod state;
 
-pub use state::{LostRunOutcome, RunState, WaitReason};
+pub use state::{LostRunOutcome, RunOutcome, RunState, WaitReason};
 
 use crate::children::{Child, Children};
 use crate::hash::identity_hash;

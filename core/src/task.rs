@@ -20,7 +20,7 @@ pub use params::{ParamSpec, ParamSpecs, with_param_defaults};
 pub use placement::{ConcurrencyGroup, Placement};
 pub use policy::{POLICIES, Policy, PolicyField, PolicySpec, PolicyValueKind, RunPolicy};
 pub use recent::{OccurrenceOutcome, OutcomeHistory, RecentActivity};
-pub use status::{CurrentRun, Pause, RetentionCursor, RunOutcome};
+pub use status::{CurrentRun, Pause, RetentionCursor};
 
 use crate::hash::splitmix64_finalize;
 use crate::ids::{RunId, TaskId};

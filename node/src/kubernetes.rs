@@ -64,9 +64,3 @@ impl Api {
         timeout(TIMEOUT, self.0.call(method, path, body)).await.map_err(|e| KubernetesError::Silent(e.to_string()))?
     }
 }
-
-/// Returns the number of a pod of a set, or `None` for any other name.
-pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
-    let digits = name.strip_prefix(set)?.strip_prefix('-')?;
-    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
-}

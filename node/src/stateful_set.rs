@@ -7,8 +7,8 @@
 //!
 //! A pod with data starts and works without the API of Kubernetes.
 
-use crate::config::Config;
-use crate::kubernetes::{Api, ordinal};
+use crate::config::{Config, ordinal};
+use crate::kubernetes::Api;
 use crate::voters::VOTERS_MAX;
 use sched_raft::Replica;
 use sched_trust::ClusterKey;

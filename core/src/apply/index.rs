@@ -8,9 +8,9 @@ use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::queue::QueueColumn;
 use crate::run::WaitReason::{Blocked, Ready};
-use crate::run::{Run, RunState};
+use crate::run::{Run, RunOutcome, RunState};
 use crate::tables::{Key, ReadyPosition, TaskList, WaitingEntry};
-use crate::task::{NextRun, RunOutcome, TaskState, TaskStatus};
+use crate::task::{NextRun, TaskState, TaskStatus};
 use crate::time::Timestamp;
 
 /// Priority of the runs of backfills, which yield to all others: below that of any task.

@@ -10,8 +10,9 @@ use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
 use crate::reason::StopReason;
+use crate::run::RunOutcome;
 use crate::tables::{Key, Table, View, decode_record, keys};
-use crate::task::{RetentionCursor, RunOutcome, TaskStatus};
+use crate::task::{RetentionCursor, TaskStatus};
 use crate::time::Timestamp;
 
 /// Ended runs per read of their index. Usually one has expired.

@@ -9,12 +9,12 @@ use crate::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedR
 use crate::limits;
 use crate::reason::{NoRunReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed};
-use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunState};
+use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
 use crate::session::Session;
 use crate::tables::{Key, Table, View, keys};
 use crate::task::{
     DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
-    RunOutcome, ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
+    ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
 };
 use crate::time::Timestamp;
 

@@ -140,3 +140,13 @@ impl LostRunOutcome {
         }
     }
 }
+
+/// The index of ended runs that a run belongs to.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[repr(u8)]
+pub enum RunOutcome {
+    /// Finished runs.
+    Finished = 1,
+    /// Failed and terminated runs.
+    Failed = 2,
+}

@@ -13,7 +13,7 @@ use super::{AuditLogPart, Pair, Table, View};
 use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::{RequestKey, RunId, SessionId, TaskId};
-use crate::task::RunOutcome;
+use crate::run::RunOutcome;
 use crate::time::Timestamp;
 use part::{KEY_CAPACITY, end_of_prefix};
 

@@ -2,7 +2,7 @@
 
 use super::{ExecutionLocation, NextRun, OverlapPolicy, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
 use crate::lease;
-use crate::run::{Run, RunOrigin, RunState};
+use crate::run::{Run, RunOrigin, RunOutcome, RunState};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 
@@ -216,14 +216,4 @@ impl TaskStatus {
     pub fn is_busy(&self) -> bool {
         !self.deferred.is_empty() || !self.live.is_empty()
     }
-}
-
-/// The index of ended runs that a run belongs to.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-#[repr(u8)]
-pub enum RunOutcome {
-    /// Finished runs.
-    Finished = 1,
-    /// Failed and terminated runs.
-    Failed = 2,
 }

@@ -10,7 +10,6 @@ pub use join_token::JoinToken;
 pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat};
 pub use settings::Settings;
 
-use crate::kubernetes;
 use clap::Args as _;
 use sched_core::limits::WORKER_SLOTS_MAX;
 use sched_core::text::is_http_url;
@@ -231,7 +230,7 @@ impl Config {
             return Ok(());
         } else if !self.initial_cluster.is_empty() || !self.join.is_empty() {
             "excludes initial_cluster and join: the pods of the set are the members".to_owned()
-        } else if kubernetes::ordinal(set, &self.name).is_none() {
+        } else if ordinal(set, &self.name).is_none() {
             format!("needs the pod's name, such as {set}-0, but name is {}", self.name)
         } else if !self.peer_advertise.starts_with(&self.name) {
             format!("needs a peer_advertise that begins with the pod's name, {}", self.name)
@@ -391,3 +390,9 @@ fn parse_disk_reserve(value: &str) -> Result<u64, ConfigError> {
 
 #[cfg(test)]
 mod tests;
+
+/// Returns the number of a pod of a set, or `None` for any other name.
+pub(crate) fn ordinal(set: &str, name: &str) -> Option<u64> {
+    let digits = name.strip_prefix(set)?.strip_prefix('-')?;
+    digits.parse().ok().filter(|number: &u64| number.to_string() == digits)
+}

@@ -8,7 +8,8 @@
 //! A change waits while the leader does not reach a majority of the voters after it.
 
 use super::LeaderTerm;
-use crate::kubernetes::ordinal;
+use crate::config::ordinal;
+
 use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_can_vote, check_quorum};
 use sched_core::NodeId;
 use sched_raft::Member;

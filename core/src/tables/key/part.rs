@@ -4,9 +4,9 @@
 //! all keys with the same first parts are neighbours.
 
 use crate::ids::{AttemptToken, RunId, SessionId, TaskId};
+use crate::run::RunOutcome;
 use crate::tables::Table;
 use crate::tables::audit::AuditLogPart;
-use crate::task::RunOutcome;
 use crate::time::Timestamp;
 use std::marker::PhantomData;
 
