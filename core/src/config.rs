@@ -65,7 +65,7 @@ impl Config {
         let invalid = |problem| Rejection::invalid(format!("config.{key}"), problem);
         if key == NOTIFY {
             let names: Vec<String> = text.split(',').map(|name| name.trim().to_owned()).collect();
-            crate::channel::check_names(&names).map_err(invalid)?;
+            crate::alerts::channel::check_names(&names).map_err(invalid)?;
             self.notify = Some(names);
             return Ok(());
         }

@@ -79,7 +79,7 @@ pub const LOST_RUNS_MAX: usize = 1000;
 pub const SESSION_OPENINGS_MAX: usize = 64;
 /// Lost workers after which a run fails as `worker_lost`, so that one bad task cannot take down worker after worker.
 pub const WORKER_LOSSES_MAX: u32 = 5;
-/// Lost workers after which a run is a [suspect](crate::queue::Isolation). After one loss, all runs of a dead machine must restart at once.
+/// Lost workers after which a run is a [suspect](crate::run::queue::Isolation). After one loss, all runs of a dead machine must restart at once.
 pub const SUSPECT_LOSSES_MIN: u32 = 2;
 /// Age up to which an occurrence that came due without a leader is late, not missed.
 pub const MISSED_THRESHOLD_MS: i64 = 15_000;

@@ -10,8 +10,8 @@ use sched_core::ids::TaskRef;
 use sched_core::schedule::{
     Bounds, ClosedTimePolicy, DstPolicy, Jitter, Recurrence, RequiredOutcome, Schedule, Zones, parse_duration,
 };
-use sched_core::task::{Policy, PolicySpec, TaskSpec};
-use sched_core::{Rejection, Timestamp, validate};
+use sched_core::task::{Policy, PolicySpec, TaskSpec, validate};
+use sched_core::{Rejection, Timestamp};
 use sched_proto::action::{Action, HttpAction, KubernetesAction, MailAction, SampleAction, WorkerAction};
 use sched_proto::convert::from_wire::ceil_to_second;
 use sched_proto::convert::{from_wire, to_wire};

@@ -11,7 +11,7 @@ use crate::plan::{File, Job, JobDraft, check_names};
 use roxmltree::Node;
 use sched_core::Timestamp;
 use sched_core::schedule::Schedule;
-use sched_core::session::NODE_QUEUE;
+use sched_core::workers::session::NODE_QUEUE;
 use sched_proto::action::{Action, WorkerAction};
 use std::collections::{BTreeMap, BTreeSet};
 

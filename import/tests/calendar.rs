@@ -51,7 +51,7 @@ fn closed_times_with(events: &Events, effect: EventEffect, open: &[Interval]) ->
 
 fn closed_intervals(events: &Events, effect: EventEffect, open: &[Interval]) -> Vec<Interval> {
     let spec = events.to_calendar(effect, open, &BundledZones).expect("a calendar");
-    sched_core::validate::validate_calendar(&spec).expect("accepted by the cluster");
+    sched_core::task::validate::validate_calendar(&spec).expect("accepted by the cluster");
     let closed = ClosedTimes::compile(&spec, &BundledZones).expect("a known zone");
     let mut found = Vec::new();
     let mut after = Timestamp::MIN;

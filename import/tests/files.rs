@@ -1,7 +1,7 @@
 //! Files of each system, and the plans that they become.
 
-use sched_core::task::{Policy, TaskSpec};
-use sched_core::{Timestamp, validate};
+use sched_core::Timestamp;
+use sched_core::task::{Policy, TaskSpec, validate};
 use sched_import::{
     Context, CronJobAction, Dialect, File, Job, import_crontabs, import_dkron, import_kubernetes, import_quartz,
     import_systemd,

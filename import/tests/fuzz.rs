@@ -121,7 +121,7 @@ fn fuzz_calendar() {
         };
         let said = |effect| match events.to_calendar(effect, &[], &zones::BundledZones) {
             Ok(closed) => {
-                sched_core::validate::validate_calendar(&closed).expect("accepted by the cluster");
+                sched_core::task::validate::validate_calendar(&closed).expect("accepted by the cluster");
                 format!("{} days", closed.days.len().min(1))
             }
             Err(problem) => problem,

@@ -19,7 +19,7 @@ use crate::{reporter, status};
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use sched_core::Timestamp;
-use sched_core::codec::{self, Kind};
+use sched_core::tables::codec::{self, Kind};
 use sched_proto::v1::maintenance_client::MaintenanceClient;
 use sched_proto::v1::{BackupChunk, BackupEnd, BackupRequest, FailureKind};
 use sched_raft::Member;

@@ -6,7 +6,7 @@ use prometheus_client::encoding::{EncodeMetric, MetricEncoder, NoLabelSet};
 use prometheus_client::metrics::MetricType;
 use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::registry::{Registry, Unit};
-use sched_core::minute::{LATENESS_BOUNDS_MS, LATENESS_BUCKETS, lateness_bucket};
+use sched_core::history::minute::{LATENESS_BOUNDS_MS, LATENESS_BUCKETS, lateness_bucket};
 use std::fmt;
 use std::sync::atomic::{AtomicU64, Ordering};
 

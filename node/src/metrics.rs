@@ -17,7 +17,7 @@ use prometheus_client::metrics::counter::ConstCounter;
 use prometheus_client::metrics::gauge::ConstGauge;
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
-use sched_core::problem::{Problem, ProblemKind};
+use sched_core::alerts::problem::{Problem, ProblemKind};
 use sched_core::tables::keys;
 use std::fmt;
 use std::sync::Arc;

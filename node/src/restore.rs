@@ -9,10 +9,10 @@ use crate::clock::wall_clock_now;
 use crate::{keys, state};
 use ring::digest::{Context, SHA256};
 use sched_core::apply::{self, apply_entry};
-use sched_core::codec::{self, DecodeError, Kind};
 use sched_core::command::{AccessChange, Command, CommandWithOrigin, Entry, Reply};
-use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::RECORD_BYTES_MAX;
+use sched_core::tables::codec::{self, DecodeError, Kind};
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, StagedView, Table, View};
 use sched_core::{NodeId, StorageFault, Timestamp};
 use sched_storage::{

@@ -7,11 +7,11 @@ use sched_core::command::SpoolOp;
 use sched_core::ids::{RunId, SessionId, TaskId, TaskRef};
 use sched_core::limits::{CALENDARS_TOTAL_MAX, DRAINED_WORKERS_MAX, NAMESPACES_MAX, PROVIDERS_MAX};
 use sched_core::run::Run;
-use sched_core::session::{DrainedWorker, Session};
 use sched_core::tables::{
     Key, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_run, keys, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
+use sched_core::workers::session::{DrainedWorker, Session};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Greater than every key: the end of a full table scan.

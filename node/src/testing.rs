@@ -1,11 +1,11 @@
 //! Commands and tables for the unit tests of several modules.
 
 use sched_core::access::{AllowList, ClusterKeyRecord, EncryptedValue, Secret};
-use sched_core::codec::{Kind, encode};
 use sched_core::command::{Command, CommandWithOrigin, FireItem, Reply};
+use sched_core::history::ledger::MissedRange;
 use sched_core::ids::TaskId;
-use sched_core::ledger::MissedRange;
-use sched_core::reason::NoRunReason;
+use sched_core::run::reason::NoRunReason;
+use sched_core::tables::codec::{Kind, encode};
 use sched_core::tables::{Change, Key, MemTables};
 use sched_core::task::{NextRun, Policy, TaskSpec};
 use sched_core::{NodeId, Timestamp};

@@ -1,7 +1,7 @@
 //! Conversions between the wire and `sched-core`, and the one table from rejections to status codes.
 //!
 //! [`to_wire`] cannot fail. [`from_wire`] rejects invalid values (an absent schedule, an unknown enumeration value, an instant outside the
-//! years 1 to 9999) with a [`Rejection`] that names the field; the caller checks sizes afterwards, with [`sched_core::validate`].
+//! years 1 to 9999) with a [`Rejection`] that names the field; the caller checks sizes afterwards, with [`sched_core::task::validate`].
 //! [`worker`] does the same for the stream of a worker, and [`access`] for tokens and all that belongs to them.
 
 pub mod access;

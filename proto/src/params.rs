@@ -11,9 +11,9 @@ use crate::action::Action;
 use crate::pattern::compile_value_pattern;
 use bytes::Bytes;
 use sched_core::Rejection;
+use sched_core::task::validate::{validate_name, validate_text, validate_trigger_params};
 use sched_core::task::{ParamSpec, ParamSpecs, ScheduleKind, TaskSpec, with_param_defaults};
 use sched_core::text::{closest_match, truncate_for_message};
-use sched_core::validate::{validate_name, validate_text, validate_trigger_params};
 use std::sync::LazyLock;
 
 /// Maximum number of choices of a parameter. More would not fit a list in a form.

@@ -3,7 +3,7 @@
 //! The cluster id is a hash of this list. So two nodes have the same id only if they agree on all members.
 
 use crate::types::MemberInfo;
-use sched_core::codec::{self, Kind};
+use sched_core::tables::codec::{self, Kind};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeMap;

@@ -12,8 +12,8 @@ use crate::types::{
 };
 use bytes::{BufMut, Bytes, BytesMut};
 use openraft::EntryPayload;
-use sched_core::codec::{self, DecodeError, Kind};
 use sched_core::limits::RECORD_BYTES_MAX;
+use sched_core::tables::codec::{self, DecodeError, Kind};
 use sched_storage::LogPosition;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};

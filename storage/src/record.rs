@@ -46,7 +46,7 @@ pub struct Identity {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::codec::{Kind, encode};
+    use sched_core::tables::codec::{Kind, encode};
     use sched_core::text::hex;
 
     /// These bytes are on the disks of released versions. If they differ, add a new version of the record instead of changing this one.

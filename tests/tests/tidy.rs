@@ -156,7 +156,7 @@ fn only_one_file_reads_the_wall_clock() {
 
 #[test]
 fn only_one_module_uses_bincode() {
-    let is_other = |path: &str| !["core/src/codec.rs", "tests/tests/tidy.rs"].contains(&path);
+    let is_other = |path: &str| !["core/src/tables/codec.rs", "tests/tests/tidy.rs"].contains(&path);
     assert_words_absent("only one module uses bincode", &["bincode"], is_other);
 }
 

@@ -39,7 +39,7 @@ use crate::config::OwnerRules;
 use crate::users::{CommandUsers, WorkFolders};
 use sched_client::worker::stop;
 pub use sched_client::worker::{WorkerClock, WorkerCredentials};
-use sched_core::session::ANY_QUEUE;
+use sched_core::workers::session::ANY_QUEUE;
 use sched_proto::convert::worker as wire;
 
 #[cfg(test)]
@@ -57,8 +57,8 @@ use output::{OutputLimits, OutputStore};
 use sched_client::worker::driver::run_worker_loop;
 use sched_client::worker::link::{Dialer, GrpcDialer};
 use sched_core::limits::WORKER_SLOTS_MAX;
-use sched_core::session::NODE_QUEUE;
 use sched_core::task::DeliveryGuarantee;
+use sched_core::workers::session::NODE_QUEUE;
 use sched_core::{AttemptToken, NodeId};
 use sched_engine::{Engine, Identity, Record, RecoveredState, Status};
 use std::collections::BTreeMap;

@@ -2,7 +2,7 @@
 
 use clap::Subcommand;
 use clap::builder::PossibleValuesParser;
-use sched_core::channel::Format;
+use sched_core::alerts::channel::Format;
 
 #[derive(Subcommand, Debug)]
 pub(crate) enum ChannelVerb {

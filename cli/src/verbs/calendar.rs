@@ -9,7 +9,7 @@ use sched_client::v1;
 use sched_client::zones::SystemZones;
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::schedule::Interval;
-use sched_core::validate;
+use sched_core::task::validate;
 use sched_document::{parse_day_range, parse_interval};
 use sched_import::calendar::{self, EventEffect, SkippedEntry};
 

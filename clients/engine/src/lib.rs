@@ -32,7 +32,7 @@ pub use stop::{StopCause, StopUrgency};
 
 use held::HeldAttempts;
 use sched_core::run::RunResult;
-use sched_core::session::JournalPosition;
+use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, NodeId, SessionId};
 use sched_proto::worker as pb;
 use std::collections::{BTreeMap, BTreeSet};

@@ -26,7 +26,7 @@
 //! ```
 
 use sched_core::run::{RunResult, Verdict};
-use sched_core::session::JournalPosition;
+use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, RunId, TaskId, Timestamp};
 use sched_engine::{
     AwaitedRecord, Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause, StopUrgency,

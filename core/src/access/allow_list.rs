@@ -1,7 +1,8 @@
 //! Allow lists.
 
 use crate::error::Rejection;
-use crate::{limits, validate};
+use crate::limits;
+use crate::task::validate;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::fmt;

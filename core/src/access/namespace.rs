@@ -3,7 +3,7 @@
 //! The leader checks a task when it is submitted. Leader and worker check it again at each start, because the rules may be newer.
 
 use super::{AllowList, denied_error, image, is_plain_word};
-use crate::egress::EgressRule;
+use crate::access::egress::EgressRule;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::DEFAULT_NAMESPACE;
 use crate::tables::{Key, View, read_record};
@@ -210,7 +210,7 @@ impl NamespaceRules {
 
     /// Checks new rules.
     pub(crate) fn validate(&self) -> Result<(), Rejection> {
-        crate::channel::check_names(&self.notify).map_err(|problem| Rejection::invalid("notify", problem))?;
+        crate::alerts::channel::check_names(&self.notify).map_err(|problem| Rejection::invalid("notify", problem))?;
         for (field, list) in [
             ("actions", &self.actions),
             ("users", &self.users),

@@ -3,7 +3,8 @@
 
 use super::{Grant, Rights, Role};
 use crate::error::Rejection;
-use crate::{limits, validate};
+use crate::limits;
+use crate::task::validate;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 

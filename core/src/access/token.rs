@@ -2,8 +2,9 @@
 
 use super::{ADMIN_NAME, LEADER_NAME, Person, Rights, Role};
 use crate::error::Rejection;
+use crate::limits;
+use crate::task::validate;
 use crate::time::Timestamp;
-use crate::{limits, validate};
 use serde::{Deserialize, Serialize};
 
 /// A token to create.

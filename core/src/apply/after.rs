@@ -6,12 +6,12 @@
 //! bounded steps.
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::dependencies::needs::needing_tasks;
 use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::MissedRange;
 use crate::ids::{RunId, TaskId, TaskRef};
-use crate::ledger::MissedRange;
 use crate::limits;
-use crate::needs::needing_tasks;
-use crate::reason::NoRunReason;
+use crate::run::reason::NoRunReason;
 use crate::run::{Run, RunState};
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::tables::{Key, keys};

@@ -5,11 +5,11 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::access::{Access, Principal, denied_error};
+use crate::alerts::problem::Problem;
 use crate::call::Call;
 use crate::command::{AccessChange, Command, CommandWithOrigin};
 use crate::error::Rejection;
-use crate::problem::Problem;
-use crate::session::NODE_QUEUE;
+use crate::workers::session::NODE_QUEUE;
 use std::rc::Rc;
 
 /// Rejects a command that its caller may not ask for, and makes the caller the current one.

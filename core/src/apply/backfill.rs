@@ -4,9 +4,9 @@ use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_stat
 use super::runs::{InitialRunState, NewRun};
 use crate::command::{CommandWithOrigin, Reply};
 use crate::error::Rejection;
+use crate::history::outcomes::outcome_at;
 use crate::ids::{RunId, TaskId, TaskRef};
 use crate::limits;
-use crate::outcomes::outcome_at;
 use crate::run::RunOrigin;
 use crate::task::{OccurrenceOutcome, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;

@@ -3,7 +3,7 @@
 use super::ctx::{ApplyContext, HandlerError, wrong_run_state};
 use crate::command::Reply;
 use crate::ids::{RunId, TaskRef};
-use crate::reason::StopReason;
+use crate::run::reason::StopReason;
 
 pub(super) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
     let run = ctx.run(id)?;

@@ -1,22 +1,22 @@
-//! `Expand`, and the life cycle of child runs ([`crate::children`]).
+//! `Expand`, and the life cycle of child runs ([`crate::run::children`]).
 //!
 //! One command creates all children of a parent, so a change of leader cannot leave some of them out. The parent ends in the same step as
 //! its last child. A child whose worker cannot take it is [`Absent`]; each change of a worker updates its waiting children.
 
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use super::retry::begin_new_round;
-use crate::children::{Child, Children, parallel_group_name};
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
-use crate::fleet::find_worker_absence;
 use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::reason::{RunReason, StopReason};
 use crate::run::WaitReason::{Absent, Blocked, Deferred, Ready};
+use crate::run::children::{Child, Children, parallel_group_name};
+use crate::run::reason::{RunReason, StopReason};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, KeyRange, Table, View, decode_run};
 use crate::task::{ConcurrencyGroup, OverlapPolicy, TaskStatus};
 use crate::time::Timestamp;
+use crate::workers::fleet::find_worker_absence;
 use std::collections::BTreeSet;
 
 /// Children of a parent that are deleted one by one. More are deleted as a range, which is one change but slows later reads.

@@ -3,7 +3,7 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
-use crate::minute::start_of_minute;
+use crate::history::minute::start_of_minute;
 use crate::tables::{ClockReset, Key, Table};
 use crate::time::Timestamp;
 

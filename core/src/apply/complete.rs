@@ -6,14 +6,14 @@ use super::runs::{InitialRunState, end_attempt};
 use super::worker::update_reporting_session;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::LedgerLineContent;
 use crate::ids::{AttemptToken, RunId, SessionId};
-use crate::ledger::LedgerLineContent;
 use crate::limits;
-use crate::reason::{Cause, RequeueReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed, Ready};
+use crate::run::reason::{Cause, RequeueReason, RunReason, StopReason};
 use crate::run::{Attempt, AttemptEnd, Run, RunResult, RunState, Verdict, truncate_reason};
-use crate::session::{JournalPosition, Session};
 use crate::task::{TaskState, TaskStatus};
+use crate::workers::session::{JournalPosition, Session};
 
 /// A worker's report about an attempt.
 pub(super) struct AttemptReport {

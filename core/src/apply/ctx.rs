@@ -2,16 +2,16 @@
 
 use super::audit::PendingAuditLines;
 use crate::access::{Access, Principal};
-use crate::codec::{Kind, encode};
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
+use crate::history::minute::{self, start_of_minute};
 use crate::ids::{AttemptToken, RunId, TaskId, TaskRef};
-use crate::ledger::{LedgerLine, LedgerLineContent, MissedRange};
-use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::limits;
-use crate::minute::{self, start_of_minute};
-use crate::queue::QueueColumn;
 use crate::run::Run;
+use crate::run::queue::QueueColumn;
+use crate::tables::codec::{Kind, encode};
+use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use crate::tables::{Key, SchedulerMetadata, StagedView, Table, View, read_record, record_kind};
 use crate::task::{OccurrenceOutcome, Task, TaskState, TaskStatus};
 use crate::time::Timestamp;

@@ -4,8 +4,8 @@ use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
 use super::submit::{task_reply, with_dependents};
 use crate::command::{Reply, SpoolAction};
 use crate::ids::{RunId, TaskId, TaskRef};
-use crate::reason::{NoRunReason, StopReason};
 use crate::run::RunState;
+use crate::run::reason::{NoRunReason, StopReason};
 use crate::task::{NextRun, TaskState, TaskStatus};
 
 const DEQUEUED_ADVICE: &str = "it was already dequeued";

@@ -5,8 +5,8 @@ use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::ids::RunId;
 use crate::limits;
-use crate::reason::StopReason;
 use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
+use crate::run::reason::StopReason;
 use crate::run::{Run, RunState};
 use crate::time::Timestamp;
 

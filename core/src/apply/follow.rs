@@ -1,14 +1,14 @@
-//! The list of ended upstream runs for which a downstream task has yet to run ([`crate::follow`]). Methods that take `status` leave it to
+//! The list of ended upstream runs for which a downstream task has yet to run ([`crate::dependencies::follow`]). Methods that take `status` leave it to
 //! the caller to write it.
 
 use super::ctx::ApplyContext;
 use super::runs::NewRun;
+use crate::dependencies::follow::FollowedRun;
 use crate::error::StorageFault;
-use crate::follow::FollowedRun;
+use crate::history::ledger::{LedgerLineContent, MissedRange};
 use crate::ids::TaskId;
-use crate::ledger::{LedgerLineContent, MissedRange};
 use crate::limits;
-use crate::reason::NoRunReason;
+use crate::run::reason::NoRunReason;
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::Key;
 use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};

@@ -10,10 +10,10 @@ use crate::limits;
 use crate::plan::WorkerRequirements;
 use crate::run::WaitReason::{Absent, Blocked, Needing, Paused, Ready, Successor};
 use crate::run::{Run, RunState};
-use crate::session::Session;
 use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run, keys};
 use crate::task::TaskStatus;
 use crate::time::Timestamp;
+use crate::workers::session::Session;
 use std::collections::BTreeSet;
 
 impl ApplyContext<'_> {

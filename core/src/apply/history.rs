@@ -3,8 +3,8 @@
 
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
+use crate::history::ledger::LedgerLine;
 use crate::ids::{RunId, TaskRef};
-use crate::ledger::LedgerLine;
 use crate::limits;
 use crate::tables::{Table, keys};
 use crate::time::Timestamp;

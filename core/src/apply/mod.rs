@@ -180,7 +180,7 @@ fn dispatch(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<Repl
             dedicated,
             temporary,
         } => {
-            let session = crate::session::Session {
+            let session = crate::workers::session::Session {
                 worker: worker.clone(),
                 journal: *journal,
                 node: *node,

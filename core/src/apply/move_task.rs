@@ -4,8 +4,8 @@ use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_stat
 use super::submit::{queue_task, task_reply};
 use crate::command::{DueOccurrences, Reply};
 use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::MissedRange;
 use crate::ids::{TaskId, TaskRef};
-use crate::ledger::MissedRange;
 use crate::schedule::{RequiredOutcome, Schedule};
 use crate::task::{NextRun, ScheduleKind, TaskState, TaskStatus};
 

@@ -1,15 +1,15 @@
-//! `Release`, and the rules of the policy `needs` ([`crate::needs`]).
+//! `Release`, and the rules of the policy `needs` ([`crate::dependencies::needs`]).
 
 use super::children::end_of_grace;
 use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
 use super::due::deadline;
 use crate::command::{NeededOccurrence, Reply};
+use crate::dependencies::needs::{NeedState, needing_tasks, read_need_states};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{RunId, TaskId};
 use crate::limits;
-use crate::needs::{NeedState, needing_tasks, read_need_states};
-use crate::reason::RunReason;
 use crate::run::WaitReason::Needing;
+use crate::run::reason::RunReason;
 use crate::run::{Need, Run, RunOrigin, RunState};
 use crate::tables::{Key, keys};
 use crate::task::{NextRun, Policy, ScheduleKind, TaskSpec, TaskStatus};

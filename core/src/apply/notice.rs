@@ -1,11 +1,11 @@
 //! Notifications: each is stored with the change that causes it.
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::alerts::notice::{Event, Notification};
+use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::command::{LeaderHint, Reply};
 use crate::error::StorageFault;
 use crate::limits;
-use crate::notice::{Event, Notification};
-use crate::report::{Incident, Report, RunSummary};
 use crate::run::Run;
 use crate::tables::Key;
 use crate::task::{NotifyRule, TaskStatus};

@@ -1,10 +1,10 @@
-//! Writes the outcomes of occurrences ([`crate::outcomes`]). The callers write `status`.
+//! Writes the outcomes of occurrences ([`crate::history::outcomes`]). The callers write `status`.
 
 use super::ctx::ApplyContext;
 use crate::error::StorageFault;
+use crate::history::outcomes::{OutcomeRecord, Span, find_record, outcome_at};
 use crate::ids::TaskId;
 use crate::limits;
-use crate::outcomes::{OutcomeRecord, Span, find_record, outcome_at};
 use crate::run::{Run, RunState};
 use crate::tables::Key;
 use crate::task::{OccurrenceOutcome, ScheduleKind, TaskStatus};

@@ -1,4 +1,4 @@
-//! Decides which runs of a task wait for each other, by overlap policy and origin ([`crate::origin`]).
+//! Decides which runs of a task wait for each other, by overlap policy and origin ([`crate::run::origin`]).
 //!
 //! A *regular* run is one that does not yield. It waits for at most one run of a backfill: the one that has the task's turn. Runs of a
 //! backfill that start at once take no turn, so nothing waits for them. All methods leave it to the caller to write `status`.
@@ -8,8 +8,8 @@ use super::retry::insert_sorted;
 use super::runs::InitialRunState;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
-use crate::reason::StopReason;
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::reason::StopReason;
 use crate::run::{Run, RunOrigin, RunState};
 use crate::task::{OverlapPolicy, TaskStatus};
 

@@ -4,8 +4,8 @@ use super::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_stat
 use super::submit::{queue_task, task_reply};
 use crate::command::Reply;
 use crate::error::Rejection;
+use crate::history::ledger::MissedRange;
 use crate::ids::{RunId, TaskId, TaskRef};
-use crate::ledger::MissedRange;
 use crate::run::RunState;
 use crate::run::WaitReason::{Blocked, Paused, Ready};
 use crate::schedule::Schedule;

@@ -1,15 +1,15 @@
-//! Opens, announces and closes [problems](crate::problem). `Problems` and `DismissProblem`.
+//! Opens, announces and closes [problems](crate::alerts::problem). `Problems` and `DismissProblem`.
 
 use super::ctx::{ApplyContext, HandlerError};
+use crate::alerts::notice::{Notification, Stage};
+use crate::alerts::problem::{Problem, ProblemId, ProblemKind};
+use crate::alerts::report::{Incident, Report, RunSummary};
 use crate::call::Call;
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::MissedRange;
 use crate::ids::TaskId;
-use crate::ledger::MissedRange;
 use crate::limits::{ITEMS_PER_COMMAND_MAX, PROPOSED_PROBLEMS_MAX};
-use crate::notice::{Notification, Stage};
-use crate::problem::{Problem, ProblemId, ProblemKind};
-use crate::report::{Incident, Report, RunSummary};
 use crate::run::{Run, RunOrigin, RunState};
 use crate::tables::keys;
 use crate::task::{ScheduleKind, TaskState, TaskStatus};

@@ -1,16 +1,16 @@
-//! The counters of [queues](crate::queue), and `SettleQueue`, which retries or dismisses their failed jobs.
+//! The counters of [queues](crate::run::queue), and `SettleQueue`, which retries or dismisses their failed jobs.
 
 use super::ctx::{ApplyContext, HandlerError};
 use super::retry::retry;
 use super::trigger::trigger_now;
-use crate::codec::{Kind, encode};
+use crate::alerts::problem::Problem;
+use crate::alerts::report::Incident;
 use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
 use crate::limits::ITEMS_PER_COMMAND_MAX;
-use crate::problem::Problem;
-use crate::queue::{QueueCounter, QueueCounts};
-use crate::report::Incident;
+use crate::run::queue::{QueueCounter, QueueCounts};
+use crate::tables::codec::{Kind, encode};
 use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
 use crate::time::Timestamp;
 

@@ -1,4 +1,4 @@
-//! Applies the [rates](crate::rate) of groups.
+//! Applies the [rates](crate::run::rate) of groups.
 //!
 //! A start counts at its assignment, which is refused beyond the rate. So that the dispatcher does not try in vain, each ready run reserves
 //! a start, and the others are blocked. Only the first blocked run has a timer, so a backlog costs nothing while it waits.
@@ -6,8 +6,8 @@
 use super::ctx::ApplyContext;
 use crate::error::StorageFault;
 use crate::limits::ITEMS_PER_COMMAND_MAX;
-use crate::rate::StartLog;
 use crate::run::Run;
+use crate::run::rate::StartLog;
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
 

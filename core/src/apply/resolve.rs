@@ -5,10 +5,10 @@ use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state
 use super::runs::{InitialRunState, end_attempt};
 use super::session::is_lease_expired;
 use crate::command::Reply;
+use crate::history::ledger::LedgerLineContent;
 use crate::ids::RunId;
-use crate::ledger::LedgerLineContent;
-use crate::reason::RunReason;
 use crate::run::WaitReason::{Deferred, Delayed, Paused, Ready};
+use crate::run::reason::RunReason;
 use crate::run::{AttemptEnd, LostRunOutcome, RunState};
 
 pub(super) fn resolve_lost_run(

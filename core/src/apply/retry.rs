@@ -5,8 +5,8 @@ use super::runs::InitialRunState;
 use crate::command::Reply;
 use crate::error::StorageFault;
 use crate::ids::{RunId, TaskId};
-use crate::reason::{RequeueReason, RunReason};
 use crate::run::WaitReason::{Deferred, Delayed};
+use crate::run::reason::{RequeueReason, RunReason};
 use crate::run::{AttemptEnd, Run, RunState};
 use crate::task::{RetryPolicy, TaskStatus};
 

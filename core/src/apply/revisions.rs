@@ -1,10 +1,10 @@
-//! Keeps and deletes the earlier definitions of a task, see [`crate::revisions`].
+//! Keeps and deletes the earlier definitions of a task, see [`crate::history::revisions`].
 
 use super::ctx::ApplyContext;
 use crate::error::StorageFault;
+use crate::history::revisions::read_revisions;
 use crate::ids::TaskId;
 use crate::limits::{REVISIONS_BYTES_MAX, REVISIONS_MAX};
-use crate::revisions::read_revisions;
 use crate::tables::Key;
 use crate::task::{DefinitionChange, Task, TaskSpec};
 use crate::time::Timestamp;

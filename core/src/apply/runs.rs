@@ -4,19 +4,19 @@ use super::ctx::{ApplyContext, HandlerError};
 use super::index::run_outcome;
 use crate::command::LeaderHint;
 use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
 use crate::ids::{AttemptToken, RunId, TaskId};
-use crate::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
 use crate::limits;
-use crate::reason::{NoRunReason, RunReason, StopReason};
 use crate::run::WaitReason::{Deferred, Delayed};
+use crate::run::reason::{NoRunReason, RunReason, StopReason};
 use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
-use crate::session::Session;
 use crate::tables::{Key, Table, View, keys};
 use crate::task::{
     DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
     ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
 };
 use crate::time::Timestamp;
+use crate::workers::session::Session;
 
 /// Properties of a new run.
 pub(super) struct NewRun {

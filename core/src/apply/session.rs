@@ -7,13 +7,14 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::{AttemptToken, RunId, SessionId};
 use crate::plan::WorkerRequirements;
-use crate::reason::{Cause, RunReason};
 use crate::run::WaitReason::{Blocked, Ready};
+use crate::run::reason::{Cause, RunReason};
 use crate::run::{Run, RunState};
-use crate::session::{AbsentWorker, HeldAttemptAction, Session, WorkerContactLoss};
 use crate::tables::{Key, Table, View, keys};
 use crate::time::Timestamp;
-use crate::{hash, lease, limits};
+use crate::workers::lease;
+use crate::workers::session::{AbsentWorker, HeldAttemptAction, Session, WorkerContactLoss};
+use crate::{hash, limits};
 use std::collections::BTreeSet;
 
 /// Opens a session, or reopens the one with the same journal, and returns what to do with each attempt that the worker holds.

@@ -4,18 +4,18 @@ use super::{LogPosition, apply_entry};
 use crate::check::check;
 use crate::command::{AssignItem, Command, CommandWithOrigin, Entry, FireItem, Reply, SpoolReleaseItem};
 use crate::error::{Rejection, StorageFault};
+use crate::history::outcomes::{list_outcomes, outcome_at};
 use crate::ids::{AttemptToken, RequestKey, RunId, SessionId, TaskId, TaskRef};
 use crate::limits::{
     CHANGES_PER_COMMAND_MAX, DEPENDENTS_MAX, ENTRY_CHANGES_MAX, ITEMS_PER_COMMAND_MAX, LIVE_RUNS_MAX,
     RUNS_PER_SESSION_EXPIRY_MAX, RUNS_PER_TASK_FIRING_MAX,
 };
-use crate::outcomes::{list_outcomes, outcome_at};
 use crate::run::{RunResult, Verdict};
 use crate::schedule::{RequiredOutcome, Schedule};
-use crate::session::HeldAttemptAction;
 use crate::tables::{Change, Key, MemTables, Pair, SchedulerMetadata, StagedView, Table, View, keys, read_record};
 use crate::task::{EncodedAction, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, TaskSpec};
 use crate::time::Timestamp;
+use crate::workers::session::HeldAttemptAction;
 use std::cell::Cell;
 
 /// Most records that the end of a task changes, with all its runs.
@@ -443,8 +443,8 @@ fn large_parameters_for_many_followers_are_copied_in_several_entries() {
         state.add_dependent(task, true);
     }
     let params = |count: usize| -> Vec<_> { (0..count).map(|n| (format!("P{n}"), "x".repeat(4000))).collect() };
-    assert!(crate::validate::validate_trigger_params(&params(4)).is_ok());
-    assert!(crate::validate::validate_trigger_params(&params(5)).is_err());
+    assert!(crate::task::validate::validate_trigger_params(&params(4)).is_ok());
+    assert!(crate::task::validate::validate_trigger_params(&params(5)).is_err());
     let runs: Vec<RunId> = (1..=10).map(|n| RunId::new(task, n)).collect();
     for _ in &runs {
         let (task, params) = (TaskRef::Id(task), params(4));

@@ -4,8 +4,8 @@ use super::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
 use super::runs::NewRun;
 use crate::command::{CommandWithOrigin, Reply, SpoolAction};
 use crate::ids::{RequestKey, TaskId, TaskRef};
-use crate::reason::StopReason;
 use crate::run::RunOrigin;
+use crate::run::reason::StopReason;
 
 const DEQUEUED_ADVICE: &str = "a dequeued task cannot run; enqueue a new one";
 

@@ -3,7 +3,7 @@
 use super::ctx::{ApplyContext, HandlerError};
 use crate::command::Reply;
 use crate::error::Rejection;
-use crate::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 
 /// Raises the feature level, or records since when all members support the next one.
 ///

@@ -6,8 +6,8 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::SessionId;
 use crate::limits;
-use crate::session::{AbsentWorker, DrainedWorker, JournalPosition, Session};
 use crate::tables::{Key, keys};
+use crate::workers::session::{AbsentWorker, DrainedWorker, JournalPosition, Session};
 
 /// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
 /// Draining a drained worker changes nothing.

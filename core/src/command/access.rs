@@ -4,8 +4,8 @@ use super::Reply;
 use crate::access::{
     AllowList, EncryptedValue, NamespaceRules, NewToken, Person, Principal, Provider, Refusal, RefusalCounter,
 };
+use crate::alerts::channel::Format;
 use crate::call::Call;
-use crate::channel::Format;
 use crate::ids::NodeId;
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};

@@ -1,7 +1,7 @@
 //! Items of the leader's batched commands.
 
+use crate::history::ledger::{CalendarSkippedRange, MissedRange};
 use crate::ids::{RunId, SessionId, TaskId};
-use crate::ledger::{CalendarSkippedRange, MissedRange};
 use crate::task::NextRun;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};

@@ -1,10 +1,10 @@
 //! What a run demands of its worker.
 
 use crate::access::AllowList;
-use crate::queue::Isolation;
 use crate::run::Run;
-use crate::session::{Session, serves_queue};
+use crate::run::queue::Isolation;
 use crate::task::Placement;
+use crate::workers::session::{Session, serves_queue};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The demands of a run. All runs of one class of the ready list have the same.

@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 pub enum RunState {
     /// The run waits for its first or next attempt.
     Pending(WaitReason),
-    /// Assigned to a session, but not yet granted to start ([`crate::lease::needs_grant`]).
+    /// Assigned to a session, but not yet granted to start ([`crate::workers::lease::needs_grant`]).
     Assigned {
         /// Attempt.
         token: AttemptToken,
@@ -51,7 +51,7 @@ pub enum WaitReason {
     },
     /// An earlier run of the same task.
     Deferred,
-    /// The runs of other tasks that it needs ([`crate::needs`]).
+    /// The runs of other tasks that it needs ([`crate::dependencies::needs`]).
     Needing {
         /// Time at which the run gives up and fails.
         until: Timestamp,

@@ -10,10 +10,10 @@ mod part;
 pub use part::{KeyPart, KeyPrefix, KeyRange, ReadyPosition, TaskList, WaitingEntry};
 
 use super::{AuditLogPart, Pair, Table, View};
-use crate::codec::Kind;
 use crate::error::StorageFault;
 use crate::ids::{RequestKey, RunId, SessionId, TaskId};
 use crate::run::RunOutcome;
+use crate::tables::codec::Kind;
 use crate::time::Timestamp;
 use part::{KEY_CAPACITY, end_of_prefix};
 

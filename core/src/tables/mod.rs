@@ -6,8 +6,10 @@
 //! scan. Nothing here writes to a disk: `apply` stages its changes, and the store writes them as one batch.
 
 mod audit;
+pub mod codec;
 mod inline_key;
 mod key;
+pub mod level;
 mod memory;
 mod record;
 mod staged;
@@ -23,11 +25,11 @@ pub use memory::MemTables;
 pub use record::{decode_record, read_record};
 pub use staged::{Change, Changes, StagedView};
 
-use crate::codec::{Kind, encode};
 use crate::error::StorageFault;
 use crate::hash::Fnv;
+use crate::history::minute::MinuteTotals;
 use crate::limits::{BACKLOG_WAIT_MS_MAX, COMPARE_INTERVAL_ENTRIES, HASH_CHECKPOINTS_KEPT, MISSED_THRESHOLD_MS};
-use crate::minute::MinuteTotals;
+use crate::tables::codec::{Kind, encode};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::ops::Deref;
@@ -225,7 +227,7 @@ pub struct SchedulerMetadata {
     pub notice_tail: u64,
     /// Open problems of each kind.
     pub problems: [u64; 7],
-    /// Feature level that the cluster uses, see [`crate::level`]. 0 before the first leader has set it.
+    /// Feature level that the cluster uses, see [`crate::tables::level`]. 0 before the first leader has set it.
     pub level: u32,
     /// A higher feature level that all members support, and since when.
     pub next_level: Option<(u32, Timestamp)>,

@@ -1,8 +1,8 @@
 //! Reads records from the tables: a single one by its key, or all whose keys share a prefix.
 
 use super::{Key, KeyPart, KeyPrefix, Pair, SchedulerMetadata, Table, View, record_kind};
-use crate::codec::decode;
 use crate::error::StorageFault;
+use crate::tables::codec::decode;
 use crate::text::hex;
 use serde::de::DeserializeOwned;
 

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct EncodedAction {
     /// Queue whose workers execute it. Without one, the nodes' own and the stand-alone workers execute it. Kinds of actions that only some
-    /// of these can run have queues of their own ([`ACTION_KIND_QUEUE_PREFIX`](crate::session::ACTION_KIND_QUEUE_PREFIX)).
+    /// of these can run have queues of their own ([`ACTION_KIND_QUEUE_PREFIX`](crate::workers::session::ACTION_KIND_QUEUE_PREFIX)).
     pub queue: Option<String>,
     /// Default delivery, for tasks that state none and have one try.
     pub delivery: DeliveryGuarantee,

@@ -1,6 +1,6 @@
 //! The receivers that a task names.
 
-use crate::channel::{NO_CHANNEL, check_name};
+use crate::alerts::channel::{NO_CHANNEL, check_name};
 use crate::limits::NOTIFY_URL_BYTES_MAX;
 use crate::text::{is_http_url, is_mail_address, truncate_for_message};
 use serde::{Deserialize, Serialize};
@@ -13,7 +13,7 @@ const SIGNING_SECRETS_MAX: usize = 2;
 /// Receiver of a notification.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NotifyTarget {
-    /// A [channel](crate::channel), by name.
+    /// A [channel](crate::alerts::channel), by name.
     Channel(String),
     /// An `http`, `https` or `mailto` address. The rules of the task's namespace must allow it.
     Address(String),
@@ -64,7 +64,7 @@ pub fn signing_secrets(address: &str) -> Result<Vec<&str>, String> {
 /// An item of the policy `notify`.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum NotifyRule {
-    /// `TO`: the receiver gets the task's [problems](crate::problem).
+    /// `TO`: the receiver gets the task's [problems](crate::alerts::problem).
     Problems(NotifyTarget),
     /// `end=TO`: the receiver gets the end of every run.
     End(NotifyTarget),

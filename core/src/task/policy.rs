@@ -13,7 +13,7 @@ use super::{
 };
 use crate::error::Rejection;
 use crate::limits::{KEPT_RUNS_MAX, TRIES_MAX};
-use crate::rate::Rate;
+use crate::run::rate::Rate;
 use crate::schedule::Schedule;
 use crate::text::{closest_match, truncate_for_message};
 use serde::{Deserialize, Serialize};
@@ -52,7 +52,7 @@ pub struct Policy {
     pub parallel: Option<u32>,
     /// Number of failed or LOST children after which a run starts no others.
     pub stop_after: Option<u32>,
-    /// Names of the tasks whose runs each run waits for ([`crate::needs`]).
+    /// Names of the tasks whose runs each run waits for ([`crate::dependencies::needs`]).
     pub needs: Vec<String>,
     /// Set for a unique task.
     pub if_exists: Option<IfExists>,
@@ -73,7 +73,7 @@ pub struct RunPolicy {
     pub placement: Placement,
     /// Longest time from when the run is scheduled to its end, in milliseconds.
     pub finish_within_ms: Option<u64>,
-    /// Whether the run gets a child on each suitable worker ([`crate::children`]).
+    /// Whether the run gets a child on each suitable worker ([`crate::run::children`]).
     pub each_worker: bool,
 }
 

@@ -1,9 +1,9 @@
 //! A task's status: its initial value, and queries about its runs.
 
 use super::{ExecutionLocation, NextRun, OverlapPolicy, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
-use crate::lease;
 use crate::run::{Run, RunOrigin, RunOutcome, RunState};
 use crate::time::Timestamp;
+use crate::workers::lease;
 use serde::{Deserialize, Serialize};
 
 /// A pause: the task keeps its place in the tables but is not fired, and its runs wait.

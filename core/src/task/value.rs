@@ -3,14 +3,14 @@
 use super::{
     ConcurrencyGroup, DeliveryGuarantee, IfExists, MissedRunPolicy, NotifyRule, OverlapPolicy, PolicyValueKind,
 };
-use crate::lease;
 use crate::limits::{
     CATCH_UP_MAX, CHILDREN_MAX, DURATION_MS_MAX, GROUP_LIMIT_MAX, LABELS_MAX, NEEDS_MAX, NOTIFY_URL_BYTES_MAX,
     RECEIVERS_MAX,
 };
-use crate::rate::Rate;
+use crate::run::rate::Rate;
 use crate::schedule::{format_duration, parse_duration};
 use crate::text::{is_http_url, is_valid_name, truncate_for_message};
+use crate::workers::lease;
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::str::FromStr;

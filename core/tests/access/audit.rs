@@ -5,8 +5,8 @@ use super::{CLUSTER_KEY, State};
 use sched_core::access::{AuditLine, AuditOutcome, Principal, first_line_since, verify_hash_chain};
 use sched_core::call::Call;
 use sched_core::check::check_audit;
-use sched_core::codec::{Kind, decode, encode};
 use sched_core::limits::{AUDIT_AGE_MS_MAX, AUDIT_LINES_MAX};
+use sched_core::tables::codec::{Kind, decode, encode};
 use sched_core::tables::{
     AuditLogPart, AuditLogPosition, Change, Key, SchedulerMetadata, Table, View, keys, read_record,
 };

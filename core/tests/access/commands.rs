@@ -1,13 +1,13 @@
 //! An example of the command behind each call.
 
 use sched_core::access::{AllowList, EncryptedValue, NamespaceRules, NewToken, Rights, Role, TokenExchangeTerms};
+use sched_core::alerts::channel::Format;
+use sched_core::alerts::problem::{ProblemId, ProblemKind};
 use sched_core::calendar::CalendarSpec;
 use sched_core::call::Call;
-use sched_core::channel::Format;
 use sched_core::command::AccessChange;
 use sched_core::config::Config;
 use sched_core::ids::TaskRef;
-use sched_core::problem::{ProblemId, ProblemKind};
 use sched_core::run::LostRunOutcome;
 use sched_core::schedule::Schedule;
 use sched_core::task::{EncodedAction, NextRun, TaskSpec};

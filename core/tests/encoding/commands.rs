@@ -194,7 +194,7 @@ fn changes() -> Vec<AccessChange> {
         },
         AccessChange::SetChannel {
             name: "ops".into(),
-            format: sched_core::channel::Format::Slack,
+            format: sched_core::alerts::channel::Format::Slack,
             destination: "https://x".into(),
             version: 1,
             address: sealed_value(),

@@ -7,7 +7,7 @@
 )]
 
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
-use sched_core::reason::{Cause, NoRunReason, RequeueReason, RunReason, StopReason};
+use sched_core::run::reason::{Cause, NoRunReason, RequeueReason, RunReason, StopReason};
 use sched_core::schedule::Interval;
 mod commands;
 
@@ -17,31 +17,31 @@ use sched_core::access::{
     NamespaceRules, NewToken, Person, Principal, Provider, Refusal, Rights, Role, Secret, SignOnRule,
     TokenExchangeTerms,
 };
+use sched_core::alerts::channel::{Channel, Format};
+use sched_core::alerts::notice::{Event, Notification};
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::{Incident, Report};
 use sched_core::call::Call;
-use sched_core::channel::{Channel, Format};
-use sched_core::children::{Child, Children};
-use sched_core::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::command::{
     AccessChange, AssignItem, FireItem, NeededOccurrence, Reply, SpoolAction, SpoolOp, SpoolReleaseItem, StoredReply,
 };
 use sched_core::config::Config;
+use sched_core::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
+use sched_core::history::minute::MinuteTotals;
 use sched_core::ids::TaskRef;
-use sched_core::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
-use sched_core::minute::MinuteTotals;
-use sched_core::notice::{Event, Notification};
-use sched_core::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::report::{Incident, Report};
+use sched_core::run::children::{Child, Children};
 use sched_core::run::{
     Attempt, AttemptEnd, LostRunOutcome, Need, ResourceUsage, Run, RunOrigin, RunResult, RunState, Verdict,
 };
 use sched_core::schedule::{Bounds, ClosedTimePolicy, DstPolicy, Jitter, RequiredOutcome, Schedule};
-use sched_core::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
+use sched_core::tables::codec::{EncodedItem, Kind, VERSION, decode, encode, encode_entry};
 use sched_core::tables::{AuditLogPosition, BacklogPeriod, ClockReset, GroupCapacity, SchedulerMetadata};
 use sched_core::task::{
     DeliveryGuarantee, EncodedAction, ExecutionLocation, NextRun, NotifyTarget, OccurrenceOutcome, OutcomeHistory,
     Pause, Policy, PolicySpec, RecentActivity, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus,
 };
 use sched_core::trace::TraceContext;
+use sched_core::workers::session::{DrainedWorker, HeldAttemptAction, JournalPosition, Session};
 use sched_core::{
     AttemptToken, Command, CommandWithOrigin, Entry, NodeId, RequestKey, RunId, SessionId, TaskId, Timestamp,
 };
@@ -407,7 +407,7 @@ fn encodings_match_the_golden_files() {
     assert_golden(Kind::Task, &task);
     assert_golden(Kind::TaskStatus, &status());
     assert_golden(Kind::Run, &run());
-    let followed = sched_core::follow::FollowedRun {
+    let followed = sched_core::dependencies::follow::FollowedRun {
         origin: Some(RunOrigin::After { run: RUN, scheduled_at: t(1), is_backfill: true }),
         ended_at: t(2),
         params: run().params,
@@ -426,7 +426,7 @@ fn encodings_match_the_golden_files() {
         opened_at_position: TOKEN,
         opened_at: t(1),
         closing: true,
-        silence: Some(sched_core::session::WorkerContactLoss {
+        silence: Some(sched_core::workers::session::WorkerContactLoss {
             since: t(2),
             ms: 11_000,
             next_ms: 303_900,
@@ -441,7 +441,7 @@ fn encodings_match_the_golden_files() {
         temporary: true,
     };
     assert_golden(Kind::Session, &session);
-    assert_golden(Kind::Absent, &sched_core::session::AbsentWorker { since: t(2), session });
+    assert_golden(Kind::Absent, &sched_core::workers::session::AbsentWorker { since: t(2), session });
     let reply = StoredReply {
         call: Call::Move,
         content: 5,
@@ -476,8 +476,9 @@ fn encodings_match_the_golden_files() {
     assert_golden(Kind::Minute, &minute());
     let fact = LedgerLineContent::Missed(MissedRange::single(t(1), NoRunReason::Paused("n".into())));
     assert_golden(Kind::LedgerLine, &LedgerLine { at: t(1), fact });
-    let span = sched_core::outcomes::Span { first: t(1), last: t(5), count: 3, outcome: OccurrenceOutcome::Failed };
-    assert_golden(Kind::Outcomes, &sched_core::outcomes::OutcomeRecord::new(t(6), &[span]));
+    let span =
+        sched_core::history::outcomes::Span { first: t(1), last: t(5), count: 3, outcome: OccurrenceOutcome::Failed };
+    assert_golden(Kind::Outcomes, &sched_core::history::outcomes::OutcomeRecord::new(t(6), &[span]));
     assert_golden(Kind::Config, &config());
     let calendar = Calendar { spec: calendar(), generation: 8, changed_at: t(9) };
     assert_golden(Kind::Calendar, &calendar);
@@ -485,10 +486,10 @@ fn encodings_match_the_golden_files() {
     let status = SourceStatus::after_success(t(1)).after_failure(t(2), "p");
     assert_golden(Kind::SourceStatus, &status);
     assert_golden(Kind::GroupCapacity, &GroupCapacity { taken: 2, blocked: 3, reserved: 1 });
-    let mut starts = sched_core::rate::StartLog::default();
-    starts.add(sched_core::rate::Rate::parse("5/s").expect("a rate"), t(1));
+    let mut starts = sched_core::run::rate::StartLog::default();
+    starts.add(sched_core::run::rate::Rate::parse("5/s").expect("a rate"), t(1));
     starts.hold(t(2), 3);
-    assert_golden::<sched_core::queue::QueueCounts>(Kind::QueueCounts, &[1, 2, 3, 4]);
+    assert_golden::<sched_core::run::queue::QueueCounts>(Kind::QueueCounts, &[1, 2, 3, 4]);
     assert_golden(Kind::StartLog, &starts);
     assert_golden(Kind::UniqueTasks, &vec![TaskId(7), TaskId(9)]);
     assert_golden(Kind::NameEntry, &TaskId(7));

@@ -1,12 +1,12 @@
 //! The real scheduler: the leader's plan and `apply` on tables in memory, and a worker with enough slots for all runs.
 
 use crate::{GRACE, INTERVAL, Outcome, World};
-use sched_core::codec::{Kind, decode};
 use sched_core::command::AssignItem;
-use sched_core::ledger::{LedgerLine, LedgerLineContent, MissedRange};
+use sched_core::history::ledger::{LedgerLine, LedgerLineContent, MissedRange};
 use sched_core::plan::plan_fire;
 use sched_core::run::{Run, RunResult, Verdict};
 use sched_core::schedule::{Calendars, Occurrences, Recurrence, Schedule, Zones};
+use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{Key, MemTables, Table, View, keys, read_record};
 use sched_core::task::{EncodedAction, MissedRunPolicy, NextRun, OverlapPolicy, Policy, TaskSpec, TaskStatus};
 use sched_core::{AttemptToken, Command, CommandWithOrigin, LeaderHint, Reply, RunId, SessionId, TaskId, Timestamp};

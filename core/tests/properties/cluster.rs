@@ -5,29 +5,29 @@
 
 use crate::script::ScriptRunner;
 use crate::state::{self, Kind, Origin, Outcome, OutcomeKind, Phase, RunKey, State};
+use sched_core::alerts::notice::{Event, Notification, Stage};
+use sched_core::alerts::report::Incident;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::Calendar;
-use sched_core::codec::{self, Kind as Record};
 use sched_core::command::{DueOccurrences, FireItem, LeaderHint, SpoolAction, SpoolOp};
 use sched_core::explain::{NextOccurrenceFacts, explain_task};
+use sched_core::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
+use sched_core::history::outcomes::outcome_at;
+use sched_core::history::revisions::read_revisions;
 use sched_core::ids::TaskRef;
-use sched_core::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
-use sched_core::notice::{Event, Notification, Stage};
-use sched_core::outcomes::outcome_at;
 use sched_core::plan::{self, WorkerRequirements};
-use sched_core::reason::NoRunReason;
-use sched_core::report::Incident;
-use sched_core::revisions::read_revisions;
 use sched_core::run::WaitReason::{Absent, Blocked, Delayed, Needing, Ready};
+use sched_core::run::reason::NoRunReason;
 use sched_core::run::{Run, RunOrigin, RunState};
 use sched_core::schedule::{Calendars, ClosedTimes, Occurrences, Recurrence, Schedule, Zones};
-use sched_core::session::{DrainedWorker, Session};
+use sched_core::tables::codec::{self, Kind as Record};
 use sched_core::tables::{self, Key, MemTables, SchedulerMetadata, StagedView, Table, View, WaitingEntry, keys};
+use sched_core::task::validate::validate_task_spec;
 use sched_core::task::{
     NextRun, OccurrenceOutcome, OverlapPolicy, POLICIES, Policy, ScheduleKind, Task, TaskSpec, TaskStatus,
     compile_schedule,
 };
-use sched_core::validate::validate_task_spec;
+use sched_core::workers::session::{DrainedWorker, Session};
 use sched_core::{Command, CommandWithOrigin, Entry, RunId, TaskId, Timestamp};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;

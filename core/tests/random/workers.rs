@@ -4,8 +4,8 @@ use super::World;
 use crate::rng::Rng;
 use sched_core::command::Command;
 use sched_core::run::{RunResult, Verdict};
-use sched_core::session::{JournalPosition, Session};
 use sched_core::tables::{Key, read_record};
+use sched_core::workers::session::{JournalPosition, Session};
 use sched_core::{AttemptToken, RunId, SessionId, Timestamp};
 use std::collections::BTreeMap;
 

@@ -5,7 +5,7 @@ use crate::support::{
     BundledZones, compile_valid, cron, fresh_seed, from_unix_second, occurrences_after, rrule_in, stride, t,
 };
 use sched_core::calendar::CalendarSpec;
-use sched_core::needs::pair;
+use sched_core::dependencies::needs::pair;
 use sched_core::schedule::{
     Bounds, Calendars, ClosedTimes, DstPolicy, Interval, Jitter, Occurrences, RepeatedTimePolicy, SkippedTimePolicy,
 };

@@ -6,8 +6,8 @@ use sched_core::access::{
     NewToken, Principal, Refusal, Rights, Role, Secret, TokenExchangeTerms,
 };
 use sched_core::call::Call;
-use sched_core::codec::{Kind, decode};
 use sched_core::command::AccessChange;
+use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{AuditLogPart, Key, MemTables, Table, View, keys, read_record};
 use sched_core::{Command, NodeId};
 use std::fmt::Write;

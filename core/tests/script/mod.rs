@@ -11,17 +11,17 @@ mod words;
 
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::SourceStatus;
-use sched_core::codec::{Kind, decode, encode};
 use sched_core::command::AssignItem;
 use sched_core::config::{Config, setting_keys};
-use sched_core::ledger::LedgerLine;
-use sched_core::reason::RunReason;
+use sched_core::history::ledger::LedgerLine;
+use sched_core::run::reason::RunReason;
 use sched_core::run::{LostRunOutcome, Run, RunResult, Verdict};
-use sched_core::session::Session;
+use sched_core::tables::codec::{Kind, decode, encode};
 use sched_core::tables::{
     Change, Key, MemTables, ReadyPosition, SchedulerMetadata, StagedView, Table, View, decode_run, keys, read_record,
 };
 use sched_core::task::{Task, TaskStatus};
+use sched_core::workers::session::Session;
 use sched_core::{
     AttemptToken, Command, CommandWithOrigin, Entry, Reply, RequestKey, RunId, SessionId, TaskId, Timestamp,
 };
@@ -161,7 +161,7 @@ impl ScriptRunner {
     /// Shows the workers that would get a child of a run.
     fn show_selected_workers(&self, out: &mut String, run: &str) {
         let parent: Run = self.read(&Key::Run(run_id(run))).expect("run exists");
-        let names = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
+        let names = sched_core::workers::fleet::select_workers(&self.tables, &parent).expect("readable");
         let _ = writeln!(out, "  {} workers, the first is {:?}", names.len(), names.first());
     }
 
@@ -282,9 +282,9 @@ impl ScriptRunner {
             },
             "update" => update(line, word(0), generation),
             "review" => problems::plan_review(&self.tables, self.now),
-            "dismiss" => {
-                Command::DismissProblem(sched_core::problem::ProblemId::parse("default", word(0)).expect("an id"))
-            }
+            "dismiss" => Command::DismissProblem(
+                sched_core::alerts::problem::ProblemId::parse("default", word(0)).expect("an id"),
+            ),
             "retry-queue" | "dismiss-queue" => Command::SettleQueue {
                 namespace: "default".into(),
                 queue: word(0).into(),
@@ -435,7 +435,7 @@ impl ScriptRunner {
             "expand" => {
                 let run = run_id(word(0));
                 let parent: Run = self.read(&Key::Run(run)).expect("run exists");
-                let workers = sched_core::fleet::select_workers(&self.tables, &parent).expect("readable");
+                let workers = sched_core::workers::fleet::select_workers(&self.tables, &parent).expect("readable");
                 let status: TaskStatus = self.read(&Key::Status(run.task)).expect("task exists");
                 let generation = line.number("gen").unwrap_or(status.generation);
                 Command::Expand { run, generation, workers }
@@ -608,7 +608,7 @@ impl ScriptRunner {
     fn show_revisions(&self, out: &mut String, id: &str) {
         let id = TaskId(id.parse().expect("task id"));
         let task: Task = self.read(&Key::Task(id)).expect("task");
-        let earlier = sched_core::revisions::read_revisions(&self.tables, id, &task).expect("readable");
+        let earlier = sched_core::history::revisions::read_revisions(&self.tables, id, &task).expect("readable");
         for task in std::iter::once(task).chain(earlier.into_iter().map(|(task, _)| task)) {
             let change = task.last_change();
             let (at, since) = (change.at.as_millis(), change.schedule_set_at.as_millis());

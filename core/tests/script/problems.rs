@@ -1,8 +1,8 @@
 //! Problems and notifications in scripts.
 
-use sched_core::codec::{Kind, decode};
-use sched_core::notice::{Event, Notification};
-use sched_core::problem::Problem;
+use sched_core::alerts::notice::{Event, Notification};
+use sched_core::alerts::problem::Problem;
+use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{MemTables, Table, View, keys};
 use sched_core::time::rewrite_instants;
 use sched_core::{Command, Timestamp};

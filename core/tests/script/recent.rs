@@ -1,7 +1,7 @@
 //! Shows what lists and charts read: lists of tasks, their recent past, and totals per minute.
 
-use sched_core::codec::{Kind, decode};
-use sched_core::minute::MinuteTotals;
+use sched_core::history::minute::MinuteTotals;
+use sched_core::tables::codec::{Kind, decode};
 use sched_core::tables::{Key, MemTables, Table, TaskList, View, keys};
 use sched_core::task::{OccurrenceOutcome, TaskStatus};
 use sched_core::{TaskId, Timestamp};
@@ -52,7 +52,7 @@ pub(super) fn show_minutes(tables: &MemTables, out: &mut String) {
 /// Shows the outcomes of a task's occurrences.
 pub(super) fn show_outcomes(tables: &MemTables, out: &mut String, task: &str) {
     let task = TaskId(task.parse().expect("task id"));
-    let list = sched_core::outcomes::list_outcomes(tables, task, Timestamp::MAX).expect("readable");
+    let list = sched_core::history::outcomes::list_outcomes(tables, task, Timestamp::MAX).expect("readable");
     for (kind, spans) in [("span", list.spans), ("range", list.ranges)] {
         for span in spans {
             let (first, last, outcome) = (span.first.as_millis(), span.last.as_millis(), span.outcome.as_str());

@@ -3,12 +3,12 @@
 use sched_core::calendar::{CalendarSource, CalendarSpec};
 use sched_core::command::{DueOccurrences, FireItem, SpoolReleaseItem};
 use sched_core::config::Config;
+use sched_core::history::ledger::{CalendarSkippedRange, MissedRange};
 use sched_core::ids::TaskRef;
-use sched_core::ledger::{CalendarSkippedRange, MissedRange};
-use sched_core::reason::NoRunReason;
+use sched_core::run::reason::NoRunReason;
 use sched_core::schedule::{Bounds, Interval, Jitter, RequiredOutcome, Schedule};
-use sched_core::session::JournalPosition;
 use sched_core::task::{EncodedAction, NextRun, Policy, PolicyField, PolicySpec, TaskSpec};
+use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, Command, RunId, TaskId, Timestamp};
 use std::collections::BTreeMap;
 

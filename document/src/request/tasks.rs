@@ -3,7 +3,8 @@
 
 use super::{Duration, InstantOrAge, Label, RequestScope, Time};
 use clap::{Args, ValueEnum};
-use sched_core::{Rejection, validate};
+use sched_core::Rejection;
+use sched_core::task::validate;
 use sched_proto::v1::{self, move_request::Start};
 use schemars::JsonSchema;
 use serde::Deserialize;

@@ -1,6 +1,6 @@
 //! A task's ledger: its lines, and the outcomes of all its occurrences.
 
-use sched_core::outcomes::Span;
+use sched_core::history::outcomes::Span;
 use sched_core::task::OccurrenceOutcome;
 use sched_proto::convert::to_wire;
 use sched_proto::show::{Instant, State};

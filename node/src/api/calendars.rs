@@ -10,6 +10,7 @@ use crate::shared::StopOnFault;
 use crate::shares::{Pool, QuotaKey};
 use crate::status;
 use crate::status::ApiError;
+use sched_core::Rejection;
 use sched_core::access::{Access, NamespaceRules};
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec, SourceStatus};
 use sched_core::call::Call;
@@ -17,7 +18,7 @@ use sched_core::command::{Command, Reply};
 use sched_core::limits::CALENDARS_MAX;
 use sched_core::schedule::ClosedTimes;
 use sched_core::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys, read_record};
-use sched_core::{Rejection, validate};
+use sched_core::task::validate;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{
     self, DeleteCalendarReply, DeleteCalendarRequest, GetCalendarReply, GetCalendarRequest, ListCalendarsReply,

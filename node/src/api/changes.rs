@@ -16,8 +16,8 @@ use sched_core::ids::{TaskId, TaskRef};
 use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{StagedView, View};
-use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule};
-use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp, validate};
+use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule, validate};
+use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp};
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::redact::check_params_not_redacted;
 use sched_proto::v1::{

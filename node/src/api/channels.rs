@@ -6,12 +6,12 @@ use crate::leader::notify::{Endpoint, check_relay, send_test};
 use crate::shared::StopOnFault;
 use crate::status::{self, ApiError};
 use sched_core::Rejection;
+use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::call::Call;
-use sched_core::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
 use sched_core::command::{AccessChange, Command};
 use sched_core::config::Config;
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::tables::View;
 use sched_proto::v1;
 

@@ -14,15 +14,15 @@ use sched_core::access::NamespaceRules;
 use sched_core::call::Call;
 use sched_core::command::{Command, Reply};
 use sched_core::config::Config;
+use sched_core::history::revisions::read_revisions;
 use sched_core::ids::{RunId, TaskId, TaskRef};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
 use sched_core::plan::{first_run, keeps_due_cursor};
-use sched_core::revisions::read_revisions;
 use sched_core::run::RunOutcome;
 use sched_core::schedule::{Calendars, Occurrences, Schedule};
 use sched_core::tables::{Table, View, decode_trailing_number, keys};
-use sched_core::task::{Policy, Task, TaskSpec, compile_schedule};
-use sched_core::{Rejection, StorageFault, Timestamp, validate};
+use sched_core::task::{Policy, Task, TaskSpec, compile_schedule, validate};
+use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_document::differences;
 use sched_proto::convert::{from_wire, to_wire};
 use sched_proto::v1::{

@@ -12,7 +12,7 @@ use futures::StreamExt;
 use sched_core::Rejection;
 use sched_core::call::Call;
 use sched_core::command::Command;
-use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_proto::metadata::is_forwarded;
 use sched_proto::v1::maintenance_server::Maintenance;
 use sched_proto::v1::{BackupRequest, UpgradeReply, UpgradeRequest};

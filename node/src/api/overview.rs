@@ -11,7 +11,7 @@ use crate::shared::StopOnFault;
 use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;
-use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::tables::{self, View};
 use sched_proto::metadata::{CLIENT_ADDRESS_KEY, is_forwarded, set_forwarded_for};
 use sched_proto::v1::scheduler_client::SchedulerClient;

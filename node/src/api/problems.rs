@@ -1,6 +1,6 @@
 //! The list of problems that `status`, `check` and the dashboard show.
 //!
-//! It has the [open problems](sched_core::problem) of the state, and the [findings](crate::health) of this moment: those become alarms only
+//! It has the [open problems](sched_core::alerts::problem) of the state, and the [findings](crate::health) of this moment: those become alarms only
 //! after a while, and no alarm can be stored without a quorum.
 
 use super::access::secrets::namespace_or_default;
@@ -10,12 +10,13 @@ use crate::leader::health_snapshot;
 use crate::state;
 use crate::status::ApiError;
 use sched_core::access::Access;
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::command::Command;
-use sched_core::problem::{Problem, ProblemId, ProblemKind};
 use sched_core::run::RunState;
 use sched_core::tables::{View, keys};
+use sched_core::task::validate;
 use sched_core::text::truncate_for_message;
-use sched_core::{Rejection, StorageFault, validate};
+use sched_core::{Rejection, StorageFault};
 use sched_proto::v1::{self, StatusReply};
 use std::cmp::Reverse;
 

@@ -1,4 +1,4 @@
-//! The list of [queues](sched_core::queue), and the retry or dismissal of their failed jobs.
+//! The list of [queues](sched_core::run::queue), and the retry or dismissal of their failed jobs.
 
 use super::CallerApi;
 use super::access::secrets::namespace_or_default;
@@ -11,10 +11,11 @@ use crate::state;
 use crate::status::ApiError;
 use sched_core::call::Call;
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::queue::{QueueCounts, is_application_queue};
-use sched_core::session::Session;
+use sched_core::run::queue::{QueueCounts, is_application_queue};
 use sched_core::tables::{Key, Table, View, decode_record, keys};
-use sched_core::{Command, StorageFault, validate};
+use sched_core::task::validate;
+use sched_core::workers::session::Session;
+use sched_core::{Command, StorageFault};
 use sched_proto::v1::{ListQueuesReply, ListQueuesRequest, Queue, SettleQueueReply, SettleQueueRequest};
 use std::collections::BTreeMap;
 use tonic::Status;

@@ -12,16 +12,16 @@ use crate::zones::SystemZones;
 use crate::{state, status};
 use sched_core::access::Access;
 use sched_core::call::Call;
+use sched_core::dependencies::needs::needed_runs;
 use sched_core::explain::{self, NextOccurrenceFacts};
-use sched_core::fleet::find_worker_absence;
+use sched_core::history::ledger::LedgerLine;
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_core::ledger::LedgerLine;
 use sched_core::limits::LEDGER_LINES_MAX;
-use sched_core::needs::needed_runs;
 use sched_core::run::WaitReason::Absent;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Table, View, decode_record, keys};
 use sched_core::task::{NextRun, Task, TaskStatus};
+use sched_core::workers::fleet::find_worker_absence;
 use sched_core::{Rejection, StorageFault, Timestamp};
 use sched_proto::convert::to_wire::RunTaskInfo;
 use sched_proto::convert::{from_wire, to_wire};
@@ -135,7 +135,7 @@ pub(super) async fn list_outcomes(
     let until = Timestamp::from_millis(call.before_unix_ms.unwrap_or(i64::MAX).saturating_sub(1));
     let (view, access) = api.read(Call::ListOutcomes).await?;
     let id = resolve_task(&view, &access, &task)?;
-    let list = sched_core::outcomes::list_outcomes(&view, id, until).or_stop();
+    let list = sched_core::history::outcomes::list_outcomes(&view, id, until).or_stop();
     Ok(v1::ListOutcomesReply {
         spans: list.spans.iter().map(to_wire::outcome_span).collect(),
         ranges: list.ranges.iter().map(to_wire::outcome_span).collect(),

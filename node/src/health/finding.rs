@@ -1,7 +1,7 @@
 //! Findings, and the table that says how much each kind matters to each reader.
 
 use sched_core::access::Access;
-use sched_core::problem::{ProblemId, ProblemKind};
+use sched_core::alerts::problem::{ProblemId, ProblemKind};
 use sched_proto::v1::{self, Severity};
 use std::time::Duration;
 

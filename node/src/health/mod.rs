@@ -5,7 +5,7 @@
 //! monitoring ping stops at a finding that keeps the scheduler from starting tasks.
 //!
 //! No reader has a threshold of its own, so they cannot disagree. This module reads nothing, so a test can give it any fault. It leaves out
-//! the problems of single tasks, which are in [`sched_core::problem`].
+//! the problems of single tasks, which are in [`sched_core::alerts::problem`].
 
 mod finding;
 mod snapshot;

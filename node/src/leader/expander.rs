@@ -1,4 +1,4 @@
-//! The expander selects the workers of each ready parent run, and proposes its children ([`sched_core::children`]). It also forgets workers
+//! The expander selects the workers of each ready parent run, and proposes its children ([`sched_core::run::children`]). It also forgets workers
 //! that have been absent for long.
 
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
@@ -6,10 +6,10 @@ use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use futures::future::join_all;
 use sched_core::command::Command;
-use sched_core::fleet::{absent_workers, select_workers};
 use sched_core::limits::ABSENT_WORKER_AGE_MS_MAX;
 use sched_core::run::PARENT_CLASS;
 use sched_core::tables::{Key, Table, View};
+use sched_core::workers::fleet::{absent_workers, select_workers};
 use sched_core::{StorageFault, Timestamp};
 use std::sync::Arc;
 use std::time::Duration;

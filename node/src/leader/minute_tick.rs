@@ -3,7 +3,7 @@
 use super::{RETRY_DELAY, propose_one};
 use crate::shared::SharedNodeState;
 use sched_core::command::Command;
-use sched_core::minute::{MINUTE_MS, start_of_minute};
+use sched_core::history::minute::{MINUTE_MS, start_of_minute};
 use std::sync::Arc;
 use std::time::Duration;
 

@@ -23,12 +23,12 @@ use crate::shares::QuotaKey;
 use crate::state;
 use lanes::{Batch, Destination, Lanes};
 use message::Message;
-use sched_core::channel::{ADDRESS_NAMESPACE, Channel, Format};
+use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format};
+use sched_core::alerts::notice::{Event, Notification, Stage};
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::Report;
 use sched_core::command::{Command, CommandWithOrigin};
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
-use sched_core::notice::{Event, Notification, Stage};
-use sched_core::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::report::Report;
 use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
 use sched_core::task::NotifyTarget;
 use sched_core::{StorageFault, TaskId, Timestamp};
@@ -422,7 +422,7 @@ fn retry_delay(tries: u32) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::codec::{Kind, encode};
+    use sched_core::tables::codec::{Kind, encode};
     use sched_core::tables::{Change, MemTables};
 
     #[test]

@@ -1,4 +1,4 @@
-//! Finds the [problems](sched_core::problem) that `apply` cannot see: alarms, runs without a worker, queues that stand still, and runs
+//! Finds the [problems](sched_core::alerts::problem) that `apply` cannot see: alarms, runs without a worker, queues that stand still, and runs
 //! that take too long. It also reviews all open problems, for reminders and new receivers.
 //!
 //! Problems are part of the state, so a new leader does not announce them again. Long tables are read a page in each round.
@@ -8,12 +8,12 @@ mod stalls;
 use super::{LeaderTerm, health_snapshot, propose_one};
 use crate::shared::{StopOnFault, offload};
 use crate::{health, state};
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::{Incident, Report};
 use sched_core::command::Command;
 use sched_core::explain::describe_worker_requirements;
 use sched_core::limits::PROPOSED_PROBLEMS_MAX;
 use sched_core::plan::WorkerRequirements;
-use sched_core::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::report::{Incident, Report};
 use sched_core::run::WaitReason::Ready;
 use sched_core::run::{Run, RunState};
 use sched_core::schedule::format_approx_duration;

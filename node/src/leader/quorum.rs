@@ -5,11 +5,11 @@
 use super::{clocks, notify};
 use crate::shared::{SharedNodeState, StopOnFault};
 use futures::future::join_all;
-use sched_core::channel::{Channel, Format};
+use sched_core::alerts::channel::{Channel, Format};
+use sched_core::alerts::notice::Stage;
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::Report;
 use sched_core::config::Config;
-use sched_core::notice::Stage;
-use sched_core::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::report::Report;
 use sched_raft::BootstrapState;
 use std::collections::BTreeMap;
 use std::sync::Arc;

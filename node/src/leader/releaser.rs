@@ -1,4 +1,4 @@
-//! The releaser pairs runs with the occurrences that they need, and proposes their release ([`sched_core::needs`]).
+//! The releaser pairs runs with the occurrences that they need, and proposes their release ([`sched_core::dependencies::needs`]).
 //!
 //! It does not poll. Each effect names a range of the index of unmet needs, and a new leader reads all of it once.
 
@@ -9,7 +9,7 @@ use crate::state;
 use futures::future::join_all;
 use parking_lot::Mutex;
 use sched_core::command::Command;
-use sched_core::needs::{PairingInputs, plan_release};
+use sched_core::dependencies::needs::{PairingInputs, plan_release};
 use sched_core::schedule::Zones;
 use sched_core::tables::{Key, KeyRange, Table, View};
 use sched_core::task::TaskStatus;

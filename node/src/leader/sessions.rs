@@ -17,10 +17,11 @@ use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_core::ids::{AttemptToken, RunId, SessionId};
 use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
 use sched_core::run::truncate_reason;
-use sched_core::session::{HeldAttemptAction, JournalPosition, Session};
 use sched_core::tables::View;
+use sched_core::task::validate;
 use sched_core::text::truncate_for_message;
-use sched_core::{NodeId, StorageFault, validate};
+use sched_core::workers::session::{HeldAttemptAction, JournalPosition, Session};
+use sched_core::{NodeId, StorageFault};
 use sched_proto::convert::worker::{
     attempt_from_wire, attempt_to_wire, journal_position_from_wire, result_from_wire, session_open_from_wire,
     session_to_wire,

@@ -17,8 +17,8 @@ use crate::state;
 use crate::zones::SystemZones;
 use parking_lot::Mutex;
 use sched_core::command::{AssignItem, Command, CommandWithOrigin, FireItem, Reply};
+use sched_core::history::ledger::MissedRange;
 use sched_core::ids::{RunId, TaskId, TaskRef};
-use sched_core::ledger::MissedRange;
 use sched_core::limits::{ITEMS_PER_COMMAND_MAX, MISSED_THRESHOLD_MS};
 use sched_core::plan::{
     WorkerRequirements, decision_time, decision_time_without_grace, missed_during_pause, next_run, plan_fire,

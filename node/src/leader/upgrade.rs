@@ -4,9 +4,9 @@
 use super::{LeaderTerm, propose_one};
 use sched_core::Timestamp;
 use sched_core::command::Command;
-use sched_core::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use sched_core::limits::UPGRADE_AFTER_MS;
 use sched_core::tables::SchedulerMetadata;
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;

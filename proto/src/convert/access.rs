@@ -2,12 +2,12 @@
 
 use crate::v1;
 use bytes::Bytes;
+use sched_core::access::egress::EgressRule;
 use sched_core::access::{
     AccessToken, AllowList, AuditLine, AuditOutcome, Grant, Namespace, NamespaceRules, NewToken, Principal, Provider,
     Refusal, Rights, Role, Secret, SignOnRule, TokenExchangeTerms,
 };
 use sched_core::call::Call;
-use sched_core::egress::EgressRule;
 use sched_core::tables::AuditLogPart;
 use sched_core::{Rejection, Timestamp, limits};
 

@@ -129,8 +129,8 @@ fn calendar_source(wire: v1::CalendarSource) -> CalendarSource {
 /// When one of them is not a valid name.
 pub fn calendar_name(namespace: String, name: String) -> Result<(String, String), Rejection> {
     let namespace = text_or_default(namespace, DEFAULT_NAMESPACE);
-    sched_core::validate::validate_name("namespace", &namespace)?;
-    sched_core::validate::validate_name("name", &name)?;
+    sched_core::task::validate::validate_name("namespace", &namespace)?;
+    sched_core::task::validate::validate_name("name", &name)?;
     Ok((namespace, name))
 }
 
@@ -239,8 +239,8 @@ pub fn task_ref(wire: Option<v1::TaskRef>) -> Result<TaskRef, Rejection> {
         Some(By::Id(id)) => Ok(TaskRef::Id(TaskId(id))),
         Some(By::Named(named)) => {
             let namespace = text_or_default(named.namespace, DEFAULT_NAMESPACE);
-            sched_core::validate::validate_name("namespace", &namespace)?;
-            sched_core::validate::validate_name("task", &named.name)?;
+            sched_core::task::validate::validate_name("namespace", &namespace)?;
+            sched_core::task::validate::validate_name("task", &named.name)?;
             Ok(TaskRef::Name { namespace, name: named.name })
         }
         None => Err(missing_field("task", "an id or a name")),
@@ -272,7 +272,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
         }),
         Some(Key::Caller(caller)) => {
             let namespace = text_or_default(caller.namespace, DEFAULT_NAMESPACE);
-            sched_core::validate::validate_name("request.caller.namespace", &namespace)?;
+            sched_core::task::validate::validate_name("request.caller.namespace", &namespace)?;
             if caller.key.is_empty() || caller.key.len() > NAME_BYTES_MAX {
                 let size = caller.key.len();
                 let problem = format!("has {size} bytes, expected 1 to {NAME_BYTES_MAX}");
@@ -284,7 +284,7 @@ pub fn request_key(wire: Option<v1::RequestKey>) -> Result<RequestKey, Rejection
     }
 }
 
-/// The parameters of a trigger; their sizes are checked by [`sched_core::validate::validate_trigger_params`].
+/// The parameters of a trigger; their sizes are checked by [`sched_core::task::validate::validate_trigger_params`].
 pub fn trigger_params(wire: Vec<v1::Param>) -> Vec<(String, String)> {
     wire.into_iter().map(|param| (param.key, param.value)).collect()
 }

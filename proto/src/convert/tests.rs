@@ -335,7 +335,7 @@ fn damaged_messages_are_refused_or_read_but_never_panic() {
         if let (Ok(_), Ok(task)) = (key, task) {
             understood += 1;
             // What is understood is also checked and written again without a panic.
-            let _ = sched_core::validate::validate_task_spec(&task, &Policy::default());
+            let _ = sched_core::task::validate::validate_task_spec(&task, &Policy::default());
             assert_eq!(from_wire::task_spec(to_wire::task_spec(&task), ACCEPTED_AT), Ok(task));
         }
     }

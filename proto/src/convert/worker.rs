@@ -6,14 +6,14 @@ use crate::action::Action;
 use crate::{v1, worker as pb};
 use bytes::Bytes;
 use sched_core::access::NamespaceRules;
-use sched_core::lease;
 use sched_core::limits::{
     SESSION_ATTEMPT_TOKENS_MAX, SESSION_OPENINGS_MAX, WORKER_PREFETCH_MAX, WORKER_QUEUES_MAX, WORKER_SLOTS_MAX,
 };
 use sched_core::run::{ResourceUsage, RunResult, Verdict};
-use sched_core::session::JournalPosition;
 use sched_core::task::DeliveryGuarantee;
 use sched_core::trace::TraceContext;
+use sched_core::workers::lease;
+use sched_core::workers::session::JournalPosition;
 use sched_core::{AttemptToken, Command, NodeId, RunId, SessionId, TaskId, Timestamp};
 use std::collections::BTreeMap;
 use std::fmt;

@@ -4,9 +4,9 @@ use super::fair::{FairQueue, Ticket};
 use crate::error::ProposeError;
 use crate::options::Options;
 use parking_lot::Mutex;
-use sched_core::codec::EncodedItem;
 use sched_core::command::Reply;
 use sched_core::limits::{ENTRY_BYTES_MAX, ENTRY_COMMANDS_MAX};
+use sched_core::tables::codec::EncodedItem;
 use tokio::sync::{Notify, oneshot};
 
 /// Delay before a retry when the queue is full: the time of some tens of entries.

@@ -9,7 +9,7 @@ use crate::record::LogPosition;
 use crate::rocks::{self, LOG_ENTRIES_COLUMN_FAMILY, LOG_META_COLUMN_FAMILY};
 use bytes::Bytes;
 use rocksdb::{ColumnFamily, DB, Direction, IteratorMode, ReadOptions, WriteBatch};
-use sched_core::codec::{self, Kind};
+use sched_core::tables::codec::{self, Kind};
 use serde::de::DeserializeOwned;
 use std::collections::VecDeque;
 use std::path::PathBuf;

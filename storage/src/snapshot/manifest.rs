@@ -2,7 +2,7 @@
 
 use crate::error::{IoContext, Result, StorageError};
 use crate::record::AppliedState;
-use sched_core::codec::{self, Kind};
+use sched_core::tables::codec::{self, Kind};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use std::collections::BTreeSet;

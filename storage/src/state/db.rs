@@ -10,8 +10,8 @@ use crate::rocks;
 use crate::snapshot::StoredSnapshot;
 use rocksdb::checkpoint::Checkpoint;
 use rocksdb::{ColumnFamily, DB, WriteBatch, WriteOptions};
-use sched_core::codec::{self, Kind};
 use sched_core::tables::Table;
+use sched_core::tables::codec::{self, Kind};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 

@@ -4,10 +4,10 @@ use crate::environment::env;
 use crate::mutants::Mutant;
 use sched_core::StorageFault;
 use sched_core::apply::{LogPosition, apply_entry};
-use sched_core::codec::{Kind, encode};
 use sched_core::command::{Command, CommandWithOrigin, Entry, Outcome};
 use sched_core::ids::{AttemptToken, RunId, TaskId};
 use sched_core::run::Run;
+use sched_core::tables::codec::{Kind, encode};
 use sched_core::tables::{Key, SchedulerMetadata, StagedView, Table, View, WaitingEntry, read_record};
 use sched_core::task::{NextRun, TaskStatus};
 

@@ -5,7 +5,7 @@ use super::workload::CALLS_PREFIX;
 use crate::Node;
 use crate::checker::{Replica, StoredRun, StoredTask};
 use anyhow::{Context, Result};
-use sched_core::queue::JOB_LABEL;
+use sched_core::run::queue::JOB_LABEL;
 use sched_proto::{metadata, v1};
 use std::collections::BTreeMap;
 

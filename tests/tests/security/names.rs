@@ -203,8 +203,10 @@ fn lesser_token_keeps_no_name_from_a_node_or_a_greater_token() {
         eventually("the owner is back", EVENT_TIMEOUT, restart).await?;
 
         // No token can be the worker of a node, which makes the backups.
-        let of_node =
-            pb::Hello { queues: vec![sched_core::session::NODE_QUEUE.to_owned()], ..hello_of_program("n9.node", 3) };
+        let of_node = pb::Hello {
+            queues: vec![sched_core::workers::session::NODE_QUEUE.to_owned()],
+            ..hello_of_program("n9.node", 3)
+        };
         let thief = FakeWorker::open_session(node, &greater, hello_of_program("n9.node", 4)).await?;
         thief.start_heartbeats();
         FakeWorker::open_session(node, cluster.keys.admin(), of_node).await.map(drop)

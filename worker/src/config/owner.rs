@@ -3,7 +3,7 @@
 use super::CommonSettings;
 use super::checks::{ConfigError, invalid_setting};
 use sched_core::access::AllowList;
-use sched_core::session::ANY_QUEUE;
+use sched_core::workers::session::ANY_QUEUE;
 use sched_proto::action::{
     Action, CONTAINER_QUEUE, CommandAction, ContainerAction, HOST_NETWORK, KUBERNETES_QUEUE, Volume,
 };

@@ -7,7 +7,7 @@ use crate::offload::NamespaceThreads;
 use parking_lot::Mutex;
 use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::{Client, Proxy, redirect};
-use sched_core::egress::EgressRule;
+use sched_core::access::egress::EgressRule;
 use sched_core::text::format_error_chain;
 use std::error::Error;
 use std::net::{SocketAddr, ToSocketAddrs as _};

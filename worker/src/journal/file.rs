@@ -3,7 +3,7 @@
 use super::record::{BLOCK_BYTES, Block, FileHeader, estimate_record_bytes, extend_chain, read};
 use super::state::JournalState;
 use super::{JournalError, SyncFn};
-use sched_core::session::JournalPosition;
+use sched_core::workers::session::JournalPosition;
 use sched_engine::{AwaitedRecord, JournalInfo, Record};
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};

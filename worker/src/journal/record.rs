@@ -9,8 +9,8 @@
 
 use crate::journal::JournalError;
 use sched_core::AttemptToken;
-use sched_core::codec::{self, Kind};
-use sched_core::session::JournalPosition;
+use sched_core::tables::codec::{self, Kind};
+use sched_core::workers::session::JournalPosition;
 use sched_engine::Record;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};

@@ -406,7 +406,7 @@ pub(crate) fn cause_from_stop_reason(why: StopReason, job: &Job) -> StopCause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use sched_core::lease::stop_and_kill_timeouts;
+    use sched_core::workers::lease::stop_and_kill_timeouts;
     use sched_engine::{LeaderContact, LeaderContactPhase};
 
     #[test]

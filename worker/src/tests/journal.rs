@@ -3,8 +3,8 @@
 use super::*;
 use crate::tests::{WorkerHarness, WorkerReport, inline_journal_options, message_with, nack, sample, succeeded, token};
 use sched_core::run::{RunResult, Verdict};
-use sched_core::session::JournalPosition;
 use sched_core::task::DeliveryGuarantee;
+use sched_core::workers::session::JournalPosition;
 use sched_core::{RunId, TaskId};
 use sched_proto::worker as pb;
 use std::fs;

@@ -9,7 +9,7 @@ use crate::verbs::{client_options, env_var};
 use crate::{input, output};
 use sched_client::{Client, ClientError, v1};
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::validate;
+use sched_core::task::validate;
 use sched_trust::{ClusterLogin, Credentials, CredentialsError, Token};
 use std::path::Path;
 

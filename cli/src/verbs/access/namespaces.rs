@@ -8,7 +8,7 @@ use crate::verbs::{CommandContext, validate_names};
 use crate::view::access as view;
 use sched_client::{ClientError, v1};
 use sched_core::access::NamespaceRules;
-use sched_core::egress::EgressRule;
+use sched_core::access::egress::EgressRule;
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_proto::convert::access::{explicit_allow_list, rules_from_wire, rules_to_wire};
 
@@ -97,7 +97,7 @@ fn apply_flags(args: &SetNamespace, old: v1::NamespaceRules) -> Result<v1::Names
         running_max: parse_limit("--running-max", args.running_max.as_deref())?.unwrap_or(old.running_max),
         notify: match &args.notify[..] {
             [] => old.notify,
-            [word] if word == sched_core::channel::NO_CHANNEL => Vec::new(),
+            [word] if word == sched_core::alerts::channel::NO_CHANNEL => Vec::new(),
             names => names.to_vec(),
         },
         images: parse_allow_list("--images", &args.images)?.unwrap_or(old.images),

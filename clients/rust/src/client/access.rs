@@ -5,7 +5,7 @@ use crate::call::CallLimits;
 use crate::error::ClientError;
 use bytes::Bytes;
 use sched_core::call::Call;
-use sched_core::validate;
+use sched_core::task::validate;
 use sched_proto::v1;
 use sched_trust::{Secret, Token};
 use std::time::Duration;

@@ -4,7 +4,7 @@ use super::Client;
 use crate::error::ClientError;
 use sched_core::calendar::CalendarSpec;
 use sched_core::call::Call;
-use sched_core::validate;
+use sched_core::task::validate;
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 use std::time::Duration;

@@ -3,8 +3,7 @@
 use super::Client;
 use crate::error::ClientError;
 use crate::request::{Update, caller_request_key};
-use sched_core::task::Policy;
-use sched_core::validate;
+use sched_core::task::{Policy, validate};
 use sched_proto::convert::to_wire;
 use sched_proto::v1;
 

@@ -2,7 +2,7 @@
 
 use super::Client;
 use crate::error::ClientError;
-use sched_core::validate;
+use sched_core::task::validate;
 use sched_proto::v1;
 
 impl Client {

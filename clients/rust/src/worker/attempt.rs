@@ -4,7 +4,7 @@ use super::job::{AttemptOutput, HandlerResult, Job};
 use super::stop::{StopCause, StopRequester, StopUrgency};
 use crate::clock;
 use futures::future::BoxFuture;
-use sched_core::queue::storable_result;
+use sched_core::run::queue::storable_result;
 use sched_core::run::{RunResult, Verdict};
 use sched_core::{AttemptToken, RunId};
 use std::any::Any;

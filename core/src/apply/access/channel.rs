@@ -2,14 +2,14 @@
 
 use super::secret;
 use crate::access::{AllowList, EncryptedValue, Namespace};
+use crate::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
+use crate::alerts::problem::{ProblemId, ProblemKind};
+use crate::alerts::report::Incident;
 use crate::apply::ctx::{ApplyContext, HandlerError};
-use crate::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
 use crate::command::Reply;
 use crate::config::Config;
 use crate::error::Rejection;
 use crate::limits::{CHANNELS_MAX, NAMESPACES_MAX};
-use crate::problem::{ProblemId, ProblemKind};
-use crate::report::Incident;
 use crate::tables::{Key, keys};
 use crate::task::{NotifyRule, NotifyTarget, Policy};
 use crate::text::closest_match;

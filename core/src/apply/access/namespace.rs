@@ -4,9 +4,9 @@ use crate::access::{Namespace, NamespaceRules};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
+use crate::limits;
 use crate::tables::Key;
-use crate::task::TaskStatus;
-use crate::{limits, validate};
+use crate::task::{TaskStatus, validate};
 
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,

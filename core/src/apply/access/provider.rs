@@ -8,8 +8,9 @@ use crate::access::{
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
+use crate::limits;
 use crate::tables::{Key, Table, View, decode_trailing_number, keys};
-use crate::{limits, validate};
+use crate::task::validate;
 
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,

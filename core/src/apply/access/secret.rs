@@ -4,8 +4,9 @@ use crate::access::{AllowList, EncryptedValue, Secret};
 use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
 use crate::command::Reply;
 use crate::error::{Rejection, StorageFault};
+use crate::limits;
 use crate::tables::{Key, keys};
-use crate::{limits, validate};
+use crate::task::validate;
 
 pub(super) fn set(
     ctx: &mut ApplyContext<'_>,

@@ -13,7 +13,8 @@ use sched_core::command::{AccessChange, Command};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::limits::SECRET_BYTES_MAX;
 use sched_core::tables::{Key, View, keys, read_record};
-use sched_core::{Rejection, StorageFault, hash, validate};
+use sched_core::task::validate;
+use sched_core::{Rejection, StorageFault, hash};
 use sched_proto::convert::access::{explicit_allow_list_from_wire, secret_to_wire};
 use sched_proto::v1::{
     DeleteSecretReply, DeleteSecretRequest, ListSecretsReply, ListSecretsRequest, SecretInfo, SetSecretReply,

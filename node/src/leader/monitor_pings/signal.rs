@@ -3,9 +3,9 @@
 use crate::state;
 use reqwest::Url;
 use sched_core::access::NamespaceRules;
-use sched_core::egress::EgressRule;
+use sched_core::access::egress::EgressRule;
 use sched_core::ids::RunId;
-use sched_core::reason::RunReason;
+use sched_core::run::reason::RunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::View;
 use sched_core::trace::TraceContext;

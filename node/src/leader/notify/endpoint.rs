@@ -7,7 +7,7 @@ use crate::shared::{SharedNodeState, StopOnFault};
 use bytes::Bytes;
 use reqwest::Url;
 use sched_core::access::NamespaceRules;
-use sched_core::channel::{ADDRESS_NAMESPACE, Channel, Format};
+use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format};
 use sched_core::ids::DEFAULT_NAMESPACE;
 use sched_core::tables::View;
 use sched_core::task::{NotifyTarget, check_address, signing_secrets};

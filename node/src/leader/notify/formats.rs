@@ -2,8 +2,8 @@
 
 use super::endpoint::Endpoint;
 use super::message::{Item, Message, Text, defuse, hash_to_id};
-use sched_core::channel::Format;
-use sched_core::notice::Event;
+use sched_core::alerts::channel::Format;
+use sched_core::alerts::notice::Event;
 use sched_core::text::shortened_to;
 use serde_json::{Value, json};
 
@@ -196,9 +196,9 @@ fn mail(text: &Text) -> Body {
 mod tests {
     use super::*;
     use jiff::tz::TimeZone;
-    use sched_core::notice::{Notification, Stage};
-    use sched_core::problem::{Problem, ProblemId, ProblemKind};
-    use sched_core::report::Report;
+    use sched_core::alerts::notice::{Notification, Stage};
+    use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+    use sched_core::alerts::report::Report;
     use sched_core::task::NotifyTarget;
     use sched_core::{RunId, TaskId, Timestamp};
 

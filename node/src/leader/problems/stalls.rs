@@ -11,12 +11,12 @@
 
 use super::{OBSERVED_PER_KIND_MAX, WAIT_MS_MAX};
 use crate::state;
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::{Incident, Report};
 use sched_core::ids::RunId;
 use sched_core::plan::WorkerRequirements;
-use sched_core::problem::{Problem, ProblemId, ProblemKind};
-use sched_core::reason::RunReason;
-use sched_core::report::{Incident, Report};
 use sched_core::run::WaitReason::{Blocked, Delayed, Ready, Successor};
+use sched_core::run::reason::RunReason;
 use sched_core::run::{Attempt, AttemptEnd, Run, RunState};
 use sched_core::tables::{Pair, Table, View, keys};
 use sched_core::text::shortened_to;

@@ -12,9 +12,9 @@ use parking_lot::MutexGuard;
 use sched_core::StorageFault;
 use sched_core::ids::{AttemptToken, DEFAULT_NAMESPACE, RunId, SessionId};
 use sched_core::plan::WorkerRequirements;
-use sched_core::queue::Isolation;
-use sched_core::session::serves_queue;
+use sched_core::run::queue::Isolation;
 use sched_core::tables::View;
+use sched_core::workers::session::serves_queue;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Order in which workers get runs: those that only prefetch last, and the least loaded one first.

@@ -2,8 +2,8 @@
 
 use super::occurrence_outcome;
 use crate::v1;
-use sched_core::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
-use sched_core::outcomes::Span;
+use sched_core::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
+use sched_core::history::outcomes::Span;
 
 /// Occurrences with the same outcome.
 pub fn outcome_span(span: &Span) -> v1::OutcomeSpan {

@@ -3,9 +3,9 @@
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::CalendarSpec;
 use sched_core::command::{AssignItem, FireItem, SpoolReleaseItem};
+use sched_core::history::ledger::MissedRange;
 use sched_core::ids::TaskRef;
-use sched_core::ledger::MissedRange;
-use sched_core::reason::NoRunReason;
+use sched_core::run::reason::NoRunReason;
 use sched_core::run::{LostRunOutcome, RunResult, Verdict};
 use sched_core::schedule::{Interval, Schedule};
 use sched_core::tables::{MemTables, StagedView};

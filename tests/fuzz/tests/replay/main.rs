@@ -7,17 +7,17 @@ mod commands;
 use prost::Message;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::calendar::Calendar;
-use sched_core::codec::{self, Kind};
 use sched_core::command::{SpoolOp, StoredReply};
-use sched_core::ledger::LedgerLine;
+use sched_core::history::ledger::LedgerLine;
 use sched_core::run::Run;
 use sched_core::schedule::{
     DstPolicy, NextOccurrence, Recurrence, Schedule, Zones, explain, format_duration, parse_duration,
 };
-use sched_core::session::Session;
+use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{GroupCapacity, SchedulerMetadata, StagedView};
-use sched_core::task::{Policy, Task, TaskStatus};
-use sched_core::{Entry, RunId, Timestamp, validate};
+use sched_core::task::{Policy, Task, TaskStatus, validate};
+use sched_core::workers::session::Session;
+use sched_core::{Entry, RunId, Timestamp};
 use sched_proto::convert::from_wire;
 use sched_proto::{v1, worker};
 use serde::Serialize;

@@ -12,10 +12,10 @@ use sched_client::worker::driver::{WorkerHost, output_error_chunk, run_worker_lo
 use sched_client::worker::link::{Connection, Dialer, OpenLeaderStream};
 use sched_core::Timestamp;
 use sched_core::ids::{AttemptToken, RunId};
-use sched_core::lease::stop_and_kill_timeouts;
 use sched_core::run::{RunResult, Verdict};
-use sched_core::session::{ANY_QUEUE, JournalPosition};
 use sched_core::task::DeliveryGuarantee;
+use sched_core::workers::lease::stop_and_kill_timeouts;
+use sched_core::workers::session::{ANY_QUEUE, JournalPosition};
 use sched_engine::{Engine, EngineCommand, Event, Identity, JournalInfo, Record, RecoveredState, StopCause};
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{Job, job_from_wire};

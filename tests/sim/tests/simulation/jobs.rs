@@ -3,7 +3,7 @@
 use parking_lot::Mutex;
 use sched_core::StorageFault;
 use sched_core::ids::{AttemptToken, RunId, TaskId};
-use sched_core::reason::RunReason;
+use sched_core::run::reason::RunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{Key, View, read_record};
 use sched_proto::v1::{Action, NowSchedule, Param, Schedule, TaskSpec, WorkerAction, action, schedule::Form};

@@ -4,7 +4,7 @@ use crate::client::ClientHistory;
 use crate::jobs::{POISON, QUEUE};
 use crate::recorder::{ProcessStart, Recorder};
 use sched_core::ids::{AttemptToken, RunId};
-use sched_core::lease::stop_and_kill_timeouts;
+use sched_core::workers::lease::stop_and_kill_timeouts;
 use sched_proto::action::Action;
 use sched_proto::convert::worker::{PROTOCOL_VERSION, attempt_from_wire, attempt_to_wire, lease_from_wire};
 use sched_proto::worker::worker_gateway_client::WorkerGatewayClient;

@@ -1,9 +1,9 @@
 //! Records every start and end of a process by true time, independently of the product.
 
 use parking_lot::{Mutex, MutexGuard};
-use sched_core::codec::{self, Kind};
 use sched_core::ids::{AttemptToken, RunId};
 use sched_core::run::{AttemptEnd, Run};
+use sched_core::tables::codec::{self, Kind};
 use sched_core::tables::{Change, Key, SchedulerMetadata, Table};
 use sched_engine::StopCause;
 use sched_sim::Environment;

@@ -3,9 +3,9 @@
 use crate::actor::SimWorker;
 use crate::client::{AcknowledgedTask, ClientHistory};
 use crate::recorder::Recorder;
+use sched_core::history::ledger::{LedgerLine, LedgerLineContent, SpoolFailure};
 use sched_core::ids::{RunId, TaskId};
-use sched_core::ledger::{LedgerLine, LedgerLineContent, SpoolFailure};
-use sched_core::reason::NoRunReason;
+use sched_core::run::reason::NoRunReason;
 use sched_core::run::{Run, RunState};
 use sched_core::tables::{
     Key, Pair, ReadyPosition, SchedulerMetadata, Table, View, decode_record, decode_waiting_queue_key, keys,

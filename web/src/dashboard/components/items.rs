@@ -7,7 +7,7 @@ use super::request::PageRequest;
 use super::schedule_words::format_interval;
 use sched_core::TaskId;
 use sched_core::call::Call;
-use sched_core::queue::display_name;
+use sched_core::run::queue::display_name;
 use sched_core::schedule::{Schedule, explain};
 use sched_core::task::{TaskSpec, catch_panic};
 use sched_core::text::strip_escape_sequences;

@@ -4,8 +4,8 @@ use crate::dashboard::components::{fields::Fields, renders::PageContent, request
 use crate::problem::Problem;
 use askama::Template;
 use axum::response::Response;
+use sched_core::alerts::channel::Format;
 use sched_core::call::Call;
-use sched_core::channel::Format;
 use sched_core::config::NOTIFY;
 use sched_proto::v1;
 

@@ -10,9 +10,9 @@ use crate::dashboard::components::{
 };
 use crate::problem::Problem;
 use askama::Template;
+use sched_core::alerts::problem::ProblemKind;
 use sched_core::call::Call;
 use sched_core::ids::DEFAULT_NAMESPACE;
-use sched_core::problem::ProblemKind;
 use sched_core::text::shortened_to;
 use sched_core::time::rewrite_instants;
 use sched_proto::show::format_run_id;

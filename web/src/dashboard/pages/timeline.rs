@@ -11,7 +11,7 @@ use crate::problem::Problem;
 use askama::Template;
 use sched_core::TaskId;
 use sched_core::call::Call;
-use sched_core::queue::display_name;
+use sched_core::run::queue::display_name;
 use sched_proto::v1;
 use std::collections::BTreeMap;
 

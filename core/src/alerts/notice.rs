@@ -3,10 +3,10 @@
 //! A command that causes a notification stores it in the same step, so it is not lost when the leader changes. The leader sends it, and
 //! deletes it when the receiver has accepted it. After a change of the leader it can be sent again, with the same id.
 
-use crate::problem::{Problem, ProblemId};
-use crate::reason::RunReason;
-use crate::report::Report;
+use crate::alerts::problem::{Problem, ProblemId};
+use crate::alerts::report::Report;
 use crate::run::RunState;
+use crate::run::reason::RunReason;
 use crate::task::NotifyTarget;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};

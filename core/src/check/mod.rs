@@ -8,28 +8,28 @@ mod audit;
 pub use audit::check_audit;
 
 use crate::access::{AccessToken, ClusterKeyRecord, Namespace, Principal, Provider, Secret};
+use crate::alerts::problem::{Problem, ProblemKind};
 use crate::apply::{
     failed_job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,
 };
 use crate::calendar::{Calendar, SourceStatus, calendars_in_use};
-use crate::children::Children;
-use crate::codec::Kind;
 use crate::command::SpoolOp;
 use crate::error::StorageFault;
+use crate::history::minute::MinuteTotals;
+use crate::history::outcomes::OutcomeRecord;
 use crate::ids::{RunId, TaskId};
-use crate::minute::MinuteTotals;
-use crate::outcomes::OutcomeRecord;
-use crate::problem::{Problem, ProblemKind};
-use crate::queue::QueueCounts;
-use crate::rate::StartLog;
 use crate::run::WaitReason::{Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::children::Children;
+use crate::run::queue::QueueCounts;
+use crate::run::rate::StartLog;
 use crate::run::{Run, RunState};
-use crate::session::{AbsentWorker, Session};
+use crate::tables::codec::Kind;
 use crate::tables::{
     Change, GroupCapacity, Key, KeyPrefix, SchedulerMetadata, Table, TaskList, View, decode_record, decode_run, keys,
     read_record, record_kind,
 };
 use crate::task::{NextRun, Task, TaskState, TaskStatus};
+use crate::workers::session::{AbsentWorker, Session};
 use serde::de::DeserializeOwned;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,14 +1,14 @@
 //! Reasons: why a run is in its state, and why an occurrence got no run.
 //!
 //! Replicas compare a hash of everything that `apply` writes. If `apply` composed sentences, then two releases with different wording would
-//! look like a damaged replica during a rolling upgrade. So the state holds these values, and [`crate::wording`] turns them into English
+//! look like a damaged replica during a rolling upgrade. So the state holds these values, and [`crate::explain::wording`] turns them into English
 //! when they are read. A string in a variant is a name, or a message that arrived in the log and is therefore the same on every replica.
 //!
 //! The order of the variants is part of the disk format. Their names in snake case are the `reason_code` of the API.
 #![expect(missing_docs, reason = "the comment of a variant describes its fields")]
 
-use crate::children::Children;
 use crate::ids::{RunId, TaskId};
+use crate::run::children::Children;
 use crate::run::{LostRunOutcome, RunState};
 use crate::schedule::RequiredOutcome;
 use crate::task::{MissedRunPolicy, TaskState};

@@ -1,10 +1,10 @@
 //! The ledger of a task: what happened that no run records.
 //!
 //! Each occurrence leaves a run or a ledger line, so an operator can always find out why a task did not start. One line can stand for many
-//! occurrences, which keeps a long outage cheap. A task keeps only its newest lines; [`crate::outcomes`] reach further back.
+//! occurrences, which keeps a long outage cheap. A task keeps only its newest lines; [`crate::history::outcomes`] reach further back.
 
 use crate::ids::{AttemptToken, RunId};
-use crate::reason::NoRunReason;
+use crate::run::reason::NoRunReason;
 use crate::run::{LostRunOutcome, Verdict};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};

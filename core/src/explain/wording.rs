@@ -1,20 +1,20 @@
-//! The English for stored [reasons](crate::reason) and [reports](crate::report).
+//! The English for stored [reasons](crate::run::reason) and [reports](crate::alerts::report).
 //!
 //! Nothing from this module is stored, so a release may reword all of it. Instants are written in RFC 3339 and UTC. The node does not know
 //! its reader's time zone, so front ends convert them with [`rewrite_instants`](crate::time::rewrite_instants).
 
-use crate::children::Children;
-use crate::ledger::{MissedRange, SpoolFailure};
+use crate::alerts::report::{Incident, Report, RunSummary};
+use crate::history::ledger::{MissedRange, SpoolFailure};
 use crate::limits::{
     CHILDREN_MAX, DEPENDENTS_MAX, INPUTS_BYTES_MAX, LIVE_RUNS_MAX, RUNS_TO_FOLLOW_MAX, SNOOZES_MAX,
     UNFINISHED_CHILDREN_MAX, WORKER_LOSSES_MAX,
 };
-use crate::queue::display_name;
-use crate::reason::{
+use crate::run::RunState;
+use crate::run::children::Children;
+use crate::run::queue::display_name;
+use crate::run::reason::{
     AbsenceKind, Cause, NeedProgress, NeedSummary, NoRunReason, RequeueReason, RunReason, StopReason, WorkerAbsence,
 };
-use crate::report::{Incident, Report, RunSummary};
-use crate::run::RunState;
 use crate::schedule::{format_approx_duration, format_duration};
 use crate::task::{MissedRunPolicy, TaskState};
 use crate::text::{is_safe_to_display, shortened_to, strip_escape_sequences};
@@ -353,7 +353,7 @@ impl Report {
 
 #[cfg(test)]
 mod tests {
-    use crate::report::{OUTPUT_BYTES_MAX, Report};
+    use crate::alerts::report::{OUTPUT_BYTES_MAX, Report};
 
     fn last_lines(output: &[u8]) -> String {
         Report::default().with_output(output).last_lines()

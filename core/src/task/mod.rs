@@ -11,6 +11,7 @@ mod placement;
 mod policy;
 mod recent;
 mod status;
+pub mod validate;
 mod value;
 
 pub use action::{EncodedAction, ExecutionLocation};
@@ -24,7 +25,7 @@ pub use status::{CurrentRun, Pause, RetentionCursor};
 
 use crate::hash::splitmix64_finalize;
 use crate::ids::{RunId, TaskId};
-use crate::reason::NoRunReason;
+use crate::run::reason::NoRunReason;
 use crate::schedule::{Bounds, RequiredOutcome, Schedule};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
@@ -359,7 +360,7 @@ pub struct TaskStatus {
     pub waits_on: RequiredOutcome,
     /// Why it fails without a run when it is due: a task that it waited for ended in the wrong way.
     pub fail_reason: Option<NoRunReason>,
-    /// Numbers of the entries for upstream runs after which the task has yet to run, oldest first ([`crate::follow::FollowedRun`]).
+    /// Numbers of the entries for upstream runs after which the task has yet to run, oldest first ([`crate::dependencies::follow::FollowedRun`]).
     pub to_follow: Range<u64>,
     /// Whether the task ends because its upstream tasks were removed, and not because their schedules are over.
     pub is_orphan: bool,
@@ -395,7 +396,7 @@ pub struct TaskStatus {
     pub oldest: [Option<RetentionCursor>; 2],
     /// Ended runs that retention keeps, see [`CurrentRun`].
     pub current: [Option<CurrentRun>; 4],
-    /// Number of its records of outcomes ([`crate::outcomes`]).
+    /// Number of its records of outcomes ([`crate::history::outcomes`]).
     pub outcome_records: u32,
     /// Whether the definition has a name.
     pub is_named: bool,

@@ -1,20 +1,20 @@
-//! Problems: the one list of what needs attention. Front ends, metrics and [channels](crate::channel) all show it.
+//! Problems: the one list of what needs attention. Front ends, metrics and [channels](crate::alerts::channel) all show it.
 //!
 //! `apply` opens and closes the problems that follow from the end of a run or a missed occurrence, in the same step. The leader looks for
 //! those that depend on time or on connections, and proposes them. A receiver hears of a problem when it opens, each day, and when it
 //! closes.
 
 use crate::access::NamespaceRules;
-use crate::channel::Channel;
+use crate::alerts::channel::Channel;
+use crate::alerts::report::Report;
 use crate::config::Config;
 use crate::error::StorageFault;
 use crate::hash::stable_hash;
 use crate::ids::TaskId;
-use crate::report::Report;
-use crate::session::ACTION_KIND_QUEUE_PREFIX;
 use crate::tables::{Key, Table, View, decode_record, read_record};
 use crate::task::{NotifyRule, NotifyTarget, ScheduleKind, TaskStatus};
 use crate::time::Timestamp;
+use crate::workers::session::ACTION_KIND_QUEUE_PREFIX;
 use serde::{Deserialize, Serialize};
 use std::fmt;
 

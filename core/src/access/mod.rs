@@ -15,6 +15,7 @@
 
 mod allow_list;
 mod audit;
+pub mod egress;
 mod image;
 mod namespace;
 mod provider;
@@ -38,10 +39,10 @@ use crate::calendar::CalendarSource;
 use crate::call::Call;
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
-use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE, Session};
 use crate::tables::{Key, SchedulerMetadata, View, read_record};
 use crate::task::Task;
 use crate::time::Timestamp;
+use crate::workers::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE, Session};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -3,26 +3,28 @@
 //! The sentences are made here so that all front ends show the same. They are never stored. Facts that need time zone data come from the
 //! caller, as [`NextOccurrenceFacts`].
 
+pub mod wording;
+
 use crate::access::NamespaceRules;
 use crate::calendar::CALENDAR_END_WARNING_MS;
 use crate::command::{SpoolAction, SpoolOp};
+use crate::dependencies::needs::read_task;
 use crate::error::StorageFault;
-use crate::fleet::find_worker_absence;
+use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent};
 use crate::ids::{RunId, TaskId};
-use crate::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent};
-use crate::needs::read_task;
 use crate::plan::{WorkerRequirements, next_after_pause, next_run};
-use crate::rate::StartLog;
-use crate::reason::RunReason;
 use crate::run::WaitReason::{Absent, Blocked, Deferred, Delayed, Needing, Paused, Ready, Successor};
+use crate::run::rate::StartLog;
+use crate::run::reason::RunReason;
 use crate::run::{AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
 use crate::schedule::{Occurrences, format_approx_duration};
-use crate::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 use crate::tables::{
     GroupCapacity, Key, SchedulerMetadata, Table, View, decode_record, decode_trailing_number, keys, read_record,
 };
 use crate::task::{NextRun, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
 use crate::time::Timestamp;
+use crate::workers::fleet::find_worker_absence;
+use crate::workers::session::{ACTION_KIND_QUEUE_PREFIX, DrainedWorker, Session};
 
 /// Maximum number of runs and ledger lines to describe.
 const DESCRIBED_ITEMS_MAX: usize = 10;
@@ -48,7 +50,7 @@ pub struct NextOccurrenceFacts {
     pub open: Option<NextRun>,
     /// Calendars that close nothing after the next occurrence, or only soon after it, each with its last closed time.
     pub over: Vec<(String, Timestamp)>,
-    /// Occurrences that the next run needs, in words ([`crate::needs::PairingInputs::describe_pairs`]).
+    /// Occurrences that the next run needs, in words ([`crate::dependencies::needs::PairingInputs::describe_pairs`]).
     pub needs: Option<String>,
 }
 
@@ -412,7 +414,7 @@ pub fn explain_run(view: &impl View, id: RunId) -> Result<Option<Vec<String>>, S
         }
         RunState::Finished | RunState::Failed | RunState::Terminated => explain_ended_run(&run, &mut lines),
     }
-    crate::needs::explain_wait(view, &run, &mut lines)?;
+    crate::dependencies::needs::explain_wait(view, &run, &mut lines)?;
     if let Some((parent, worker)) = run.parent().zip(run.required_worker()) {
         lines.push(format!("It is the child of run {parent} for worker {worker}."));
     }

@@ -1,8 +1,8 @@
 //! Limits of a task's earlier definitions.
 
+use crate::history::revisions::read_revisions;
 use crate::ids::TaskRef;
 use crate::limits::REVISIONS_MAX;
-use crate::revisions::read_revisions;
 use crate::schedule::Schedule;
 use crate::tables::{Key, MemTables, read_record};
 use crate::task::{EncodedAction, NextRun, Task, TaskSpec};

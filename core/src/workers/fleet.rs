@@ -1,4 +1,4 @@
-//! Selects the workers for a run on each worker ([`crate::children`]), and finds out why a worker cannot take its child.
+//! Selects the workers for a run on each worker ([`crate::run::children`]), and finds out why a worker cannot take its child.
 //!
 //! Absent workers are selected too, so that a machine that is down causes a failure instead of being left out unnoticed.
 
@@ -6,11 +6,11 @@ use crate::error::StorageFault;
 use crate::ids::SessionId;
 use crate::limits;
 use crate::plan::WorkerRequirements;
-use crate::reason::{AbsenceKind, WorkerAbsence};
 use crate::run::Run;
-use crate::session::{AbsentWorker, DrainedWorker, Session};
+use crate::run::reason::{AbsenceKind, WorkerAbsence};
 use crate::tables::{Key, View, keys, read_record};
 use crate::time::Timestamp;
+use crate::workers::session::{AbsentWorker, DrainedWorker, Session};
 use std::collections::BTreeSet;
 
 /// Maximum number of sessions, and of absent workers, to read.

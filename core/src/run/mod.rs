@@ -4,16 +4,21 @@
 //! refused or interrupted. The record copies the policies that its index entries depend on, so that they follow from the record alone. The
 //! transitions between states are in [`crate::apply`].
 
+pub mod children;
+pub(crate) mod origin;
+pub mod queue;
+pub mod rate;
+pub mod reason;
 mod state;
 
 pub use state::{LostRunOutcome, RunOutcome, RunState, WaitReason};
 
-use crate::children::{Child, Children};
 use crate::hash::identity_hash;
 use crate::ids::{AttemptToken, DEFAULT_NAMESPACE, RequestKey, RunId, TaskId};
 use crate::limits;
-use crate::rate::Rate;
-use crate::reason::{RunReason, StopReason};
+use crate::run::children::{Child, Children};
+use crate::run::rate::Rate;
+use crate::run::reason::{RunReason, StopReason};
 use crate::task::{DeliveryGuarantee, RunPolicy, TaskStatus};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;

@@ -9,10 +9,10 @@ pub use demands::WorkerRequirements;
 
 use crate::command::{DueOccurrences, FireItem};
 use crate::error::Rejection;
+use crate::history::ledger::{CalendarSkippedRange, MissedRange};
 use crate::ids::TaskId;
-use crate::ledger::{CalendarSkippedRange, MissedRange};
 use crate::limits::{BACKFILL_MAX, CATCH_UP_MAX, MISSED_THRESHOLD_MS, RUNS_PER_TASK_FIRING_MAX};
-use crate::reason::NoRunReason;
+use crate::run::reason::NoRunReason;
 use crate::schedule::{
     Calendars, Interval, NextOccurrence, Occurrences, Schedule, format_approx_duration, format_duration,
 };

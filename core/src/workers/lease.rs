@@ -7,7 +7,7 @@ use std::time::Duration;
 
 /// Lease of a session, and the shortest of an attempt, in milliseconds.
 pub const SESSION_LEASE_MS: u64 = 10_000;
-/// Shortest lease of a run that must be [alone](crate::queue::Isolation::Alone). It [needs a grant](needs_grant), so the death of its
+/// Shortest lease of a run that must be [alone](crate::run::queue::Isolation::Alone). It [needs a grant](needs_grant), so the death of its
 /// worker does not count against the run while it waits there.
 pub const LONE_RUN_LEASE_MS_MIN: u64 = SESSION_LEASE_MS + 1000;
 /// Default lease of an action that survives its worker: longer than an upgrade, a restart or a short outage of the network.

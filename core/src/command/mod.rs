@@ -14,21 +14,21 @@ pub use items::{AssignItem, DueOccurrences, FireItem, NeededOccurrence};
 pub use spool::{SpoolAction, SpoolOp, SpoolReleaseItem};
 
 use crate::access::Principal;
+use crate::alerts::problem::ProblemId;
+use crate::alerts::report::Report;
 use crate::calendar::CalendarSpec;
 use crate::call::Call;
-use crate::codec::EncodedItem;
 use crate::config::Config;
 use crate::error::Rejection;
+use crate::history::ledger::MissedRange;
 use crate::ids::{AttemptToken, NodeId, RequestKey, RunId, SessionId, TaskId, TaskRef};
-use crate::ledger::MissedRange;
-use crate::problem::ProblemId;
-use crate::report::Report;
 use crate::run::{LostRunOutcome, RunResult};
 use crate::schedule::Schedule;
-use crate::session::{HeldAttemptAction, JournalPosition};
+use crate::tables::codec::EncodedItem;
 use crate::task::{NextRun, Policy, TaskSpec, TaskState};
 use crate::time::Timestamp;
 use crate::trace::TraceContext;
+use crate::workers::session::{HeldAttemptAction, JournalPosition};
 use core::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -230,11 +230,11 @@ pub enum Command {
         queues: BTreeSet<String>,
         /// End of the worker's journal; absent if it keeps none on disk.
         position: Option<JournalPosition>,
-        /// Random number of each opening recorded in the journal, from the last acknowledged one to this one. See [`crate::session`].
+        /// Random number of each opening recorded in the journal, from the last acknowledged one to this one. See [`crate::workers::session`].
         openings: Vec<u64>,
-        /// See [`crate::session::Session::dedicated`].
+        /// See [`crate::workers::session::Session::dedicated`].
         dedicated: bool,
-        /// See [`crate::session::Session::temporary`].
+        /// See [`crate::workers::session::Session::temporary`].
         temporary: bool,
     },
     /// Takes back the runs of a silent worker whose leases have expired, and ends its session with the last of them.
@@ -386,7 +386,7 @@ pub enum Command {
     },
     /// Changes access records: tokens, namespaces, secrets, cluster keys.
     Access(Box<AccessChange>),
-    /// Changes nothing. The leader proposes it once a minute, so that each minute with a leader has a record ([`crate::minute`]).
+    /// Changes nothing. The leader proposes it once a minute, so that each minute with a leader has a record ([`crate::history::minute`]).
     Beat,
     /// Deletes notifications that were sent or given up.
     NoticesDone {
@@ -399,7 +399,7 @@ pub enum Command {
         open: Vec<(ProblemId, Report)>,
         /// Problems that are over.
         close: Vec<ProblemId>,
-        /// Problems that [need a review](crate::problem::Problem::needs_review).
+        /// Problems that [need a review](crate::alerts::problem::Problem::needs_review).
         review: Vec<ProblemId>,
     },
     /// Raises the feature level.

@@ -26,13 +26,13 @@ pub enum Kind {
     Run = 4,
     /// [`crate::command::SpoolOp`].
     SpoolOp = 5,
-    /// [`crate::session::Session`].
+    /// [`crate::workers::session::Session`].
     Session = 6,
     /// [`crate::command::StoredReply`], under a request key.
     Reply = 7,
     /// [`crate::tables::SchedulerMetadata`].
     Meta = 8,
-    /// [`crate::ledger::LedgerLine`].
+    /// [`crate::history::ledger::LedgerLine`].
     LedgerLine = 9,
     /// A task id in the name index.
     NameEntry = 10,
@@ -48,7 +48,7 @@ pub enum Kind {
     Calendar = 15,
     /// Number of calendars in a namespace.
     CalendarCount = 16,
-    /// [`crate::session::DrainedWorker`].
+    /// [`crate::workers::session::DrainedWorker`].
     Drained = 17,
     /// The session of a worker's journal.
     JournalEntry = 18,
@@ -64,19 +64,19 @@ pub enum Kind {
     Trust = 23,
     /// [`crate::access::AuditLine`].
     AuditLine = 24,
-    /// [`crate::minute::MinuteTotals`].
+    /// [`crate::history::minute::MinuteTotals`].
     Minute = 25,
-    /// [`crate::notice::Notification`].
+    /// [`crate::alerts::notice::Notification`].
     Notice = 26,
-    /// [`crate::problem::Problem`].
+    /// [`crate::alerts::problem::Problem`].
     Problem = 27,
     /// [`crate::calendar::SourceStatus`].
     SourceStatus = 28,
     /// Number of the callers' request keys of a namespace.
     KeyCount = 29,
-    /// [`crate::session::AbsentWorker`].
+    /// [`crate::workers::session::AbsentWorker`].
     Absent = 30,
-    /// [`crate::outcomes::OutcomeRecord`].
+    /// [`crate::history::outcomes::OutcomeRecord`].
     Outcomes = 31,
     /// Consensus: a vote.
     Vote = 32,
@@ -96,19 +96,19 @@ pub enum Kind {
     Formation = 39,
     /// Backup: the head of a backup file.
     Backup = 40,
-    /// [`crate::channel::Channel`].
+    /// [`crate::alerts::channel::Channel`].
     Channel = 41,
-    /// [`crate::follow::FollowedRun`].
+    /// [`crate::dependencies::follow::FollowedRun`].
     FollowedRun = 44,
     /// Worker: a block of journal records.
     JournalBlock = 48,
     /// [`crate::access::Provider`].
     Provider = 53,
-    /// [`crate::rate::StartLog`].
+    /// [`crate::run::rate::StartLog`].
     StartLog = 54,
     /// Ids of the unique tasks with one name that have not ended.
     UniqueTasks = 55,
-    /// [`crate::queue::QueueCounts`].
+    /// [`crate::run::queue::QueueCounts`].
     QueueCounts = 56,
 }
 

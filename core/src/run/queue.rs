@@ -8,9 +8,9 @@ use crate::ids::TaskId;
 use crate::limits::{RESULT_BYTES_MAX, SUSPECT_LOSSES_MIN, WORKER_LOSSES_MAX};
 use crate::run::WaitReason::Delayed;
 use crate::run::{Run, RunState};
-use crate::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 use crate::tables::Key;
 use crate::task::{ConcurrencyGroup, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::workers::session::{ACTION_KIND_QUEUE_PREFIX, NODE_QUEUE};
 
 /// The label with the name of a job's function.
 pub const JOB_LABEL: &str = "job";

@@ -9,11 +9,11 @@
 
 use crate::command::{Command, NeededOccurrence};
 use crate::error::StorageFault;
+use crate::history::outcomes::outcome_at;
 use crate::ids::{DEFAULT_NAMESPACE, RunId, TaskId};
 use crate::limits;
-use crate::outcomes::outcome_at;
-use crate::reason::{NeedProgress, NeedSummary};
 use crate::run::WaitReason::Needing;
+use crate::run::reason::{NeedProgress, NeedSummary};
 use crate::run::{Need, Run, RunState};
 use crate::schedule::{Calendars, Occurrences, Zones};
 use crate::tables::{Key, View, decode_run, keys, read_record};

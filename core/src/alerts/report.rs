@@ -1,12 +1,12 @@
-//! Reports: the content of a [problem](crate::problem) or a [notification](crate::notice).
+//! Reports: the content of a [problem](crate::alerts::problem) or a [notification](crate::alerts::notice).
 //!
 //! A report copies what it needs from its task and run, because retention may delete those before anyone reads it. Like a
-//! [reason](crate::reason), it holds values, which [`crate::wording`] turns into English.
+//! [reason](crate::run::reason), it holds values, which [`crate::explain::wording`] turns into English.
 
 use crate::error::StorageFault;
+use crate::history::ledger::MissedRange;
 use crate::ids::{RunId, TaskId};
-use crate::ledger::MissedRange;
-use crate::reason::{NoRunReason, RunReason};
+use crate::run::reason::{NoRunReason, RunReason};
 use crate::run::{Run, RunState};
 use crate::tables::{Key, View, read_record};
 use crate::task::Task;
