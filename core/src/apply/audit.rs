@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 
 /// The lines of an entry, which are written at its end.
 #[derive(Default)]
-pub(super) struct PendingAuditLines(BTreeMap<AuditLineKey, PendingAuditLine>);
+pub(crate) struct PendingAuditLines(BTreeMap<AuditLineKey, PendingAuditLine>);
 
 /// Fields that the calls of one line have in common.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
@@ -36,7 +36,7 @@ struct PendingAuditLine {
 
 impl PendingAuditLines {
     /// Adds a backup, which a node has reported.
-    pub(super) fn add_backup(&mut self, principal: Principal, name: &str, address: Option<IpAddr>, content: &str) {
+    pub(crate) fn add_backup(&mut self, principal: Principal, name: &str, address: Option<IpAddr>, content: &str) {
         let shared = AuditLineKey {
             log: AuditLogPart::for_call(Call::Backup),
             principal: Some(principal),
@@ -50,7 +50,7 @@ impl PendingAuditLines {
     }
 
     /// Adds refused calls, which the leader has counted.
-    pub(super) fn add_refused(&mut self, refusal: &Refusal, name: String) {
+    pub(crate) fn add_refused(&mut self, refusal: &Refusal, name: String) {
         let shared = AuditLineKey {
             log: AuditLogPart::Tasks,
             principal: refusal.principal,
@@ -65,7 +65,7 @@ impl PendingAuditLines {
 }
 
 /// Adds an accepted command to the audit log. The leader's own commands are left out, unless they change access records.
-pub(super) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin, reply: &Reply) {
+pub(crate) fn record_command(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin, reply: &Reply) {
     if item.principal == Principal::Leader && !matches!(item.command, Command::Access(_)) {
         return;
     }
@@ -121,7 +121,7 @@ fn describe_changed_object(command: &Command, reply: &Reply) -> Option<String> {
 
 impl ApplyContext<'_> {
     /// Writes the lines of the entry, and deletes the oldest ones beyond the limit.
-    pub(super) fn write_audit(&mut self) {
+    pub(crate) fn write_audit(&mut self) {
         for (shared, line) in std::mem::take(&mut self.lines).0 {
             let mut head = self.meta.audit[shared.log as usize];
             let line = AuditLine {
@@ -150,7 +150,7 @@ impl ApplyContext<'_> {
     ///
     /// The first lines of a cluster have no time, because no majority has confirmed one yet. They are deleted together with the first line
     /// that has one.
-    pub(super) fn prune_audit_log(&mut self) -> Result<u64, StorageFault> {
+    pub(crate) fn prune_audit_log(&mut self) -> Result<u64, StorageFault> {
         let mut count = 0;
         for log in AuditLogPart::ALL {
             let AuditLogPosition { first, next, hash } = self.meta.audit[log as usize];

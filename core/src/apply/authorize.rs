@@ -13,7 +13,7 @@ use crate::workers::session::NODE_QUEUE;
 use std::rc::Rc;
 
 /// Rejects a command that its caller may not ask for, and makes the caller the current one.
-pub(super) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
+pub(crate) fn authorize(ctx: &mut ApplyContext<'_>, item: &CommandWithOrigin) -> Result<(), HandlerError> {
     let mut access = ctx.load_access(item.principal)?;
     if !access.rights.more.is_empty() {
         access = Rc::new(Access::clone(&access).for_call(call_to_authorize(item)));
@@ -103,7 +103,7 @@ fn changes_node_queue_task(ctx: &ApplyContext<'_>, command: &Command) -> Result<
 }
 
 /// Returns the call whose permission a command needs. Revoking the caller's own token is a logout, which needs no admin.
-pub(super) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
+pub(crate) fn call_to_authorize(item: &CommandWithOrigin) -> Call {
     match &item.command {
         Command::Access(change) => match **change {
             AccessChange::RevokeToken { id } if item.principal == Principal::Token(id) => Call::Logout,
@@ -119,7 +119,7 @@ fn node_queue_error(problem: &str) -> Rejection {
 
 impl ApplyContext<'_> {
     /// Returns what a principal may do. It is read once per entry, and again after access records have changed.
-    pub(super) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
+    pub(crate) fn load_access(&mut self, principal: Principal) -> Result<Rc<Access>, HandlerError> {
         if let Some(known) = self.callers.get(&principal) {
             return Ok(known.clone());
         }

@@ -7,7 +7,7 @@ use crate::history::minute::start_of_minute;
 use crate::tables::{ClockReset, Key, Table};
 use crate::time::Timestamp;
 
-pub(super) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, HandlerError> {
+pub(crate) fn reset(ctx: &mut ApplyContext<'_>, to: Timestamp) -> Result<Reply, HandlerError> {
     let from = ctx.now();
     if to >= from {
         return Err(Rejection::wrong_state(

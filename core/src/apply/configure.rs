@@ -5,7 +5,7 @@ use crate::command::Reply;
 use crate::config::Config;
 use crate::tables::Key;
 
-pub(super) fn configure(ctx: &mut ApplyContext<'_>, set: &Config, unset: &[String]) -> Result<Reply, HandlerError> {
+pub(crate) fn configure(ctx: &mut ApplyContext<'_>, set: &Config, unset: &[String]) -> Result<Reply, HandlerError> {
     for channel in set.default_channels() {
         ctx.require_channel("config.notify", channel)?;
     }

@@ -33,14 +33,14 @@ pub struct LogPosition {
 /// Why a handler stopped: a replicated reply, or a fault of this node.
 #[derive(Debug, thiserror::Error)]
 #[error(transparent)]
-pub(super) enum HandlerError {
+pub(crate) enum HandlerError {
     Reject(#[from] Rejection),
     Fault(#[from] StorageFault),
 }
 
-pub(super) struct ApplyContext<'a> {
-    pub(super) staged: &'a mut StagedView<dyn View + 'a>,
-    pub(super) meta: SchedulerMetadata,
+pub(crate) struct ApplyContext<'a> {
+    pub(crate) staged: &'a mut StagedView<dyn View + 'a>,
+    pub(crate) meta: SchedulerMetadata,
     stored: SchedulerMetadata,
     at: LogPosition,
     next_position: u32,
@@ -48,32 +48,32 @@ pub(super) struct ApplyContext<'a> {
     /// Changes of this entry before the current command.
     changes_before: usize,
     /// The leader's clock was not confirmed, so the entry has no time and the time of the state stands still.
-    pub(super) time_unconfirmed: bool,
+    pub(crate) time_unconfirmed: bool,
     /// Caller of the current command.
-    pub(super) caller: Rc<Access>,
+    pub(crate) caller: Rc<Access>,
     /// Creator of the tasks and runs that the current command creates: the caller's name, or the name in a spooled operation.
-    pub(super) by: String,
+    pub(crate) by: String,
     /// Trace to which these tasks and runs belong.
-    pub(super) trace: Option<TraceContext>,
+    pub(crate) trace: Option<TraceContext>,
     /// Cache of what the callers of this entry may do.
-    pub(super) callers: BTreeMap<Principal, Rc<Access>>,
+    pub(crate) callers: BTreeMap<Principal, Rc<Access>>,
     /// Task that the command before the current one has created.
-    pub(super) submitted: Option<TaskId>,
+    pub(crate) submitted: Option<TaskId>,
     /// Lines for the audit log.
-    pub(super) lines: PendingAuditLines,
+    pub(crate) lines: PendingAuditLines,
     /// Changes of the counters of queues in this entry, by encoded key.
-    pub(super) queue_changes: Vec<(Vec<u8>, QueueColumn, i64)>,
+    pub(crate) queue_changes: Vec<(Vec<u8>, QueueColumn, i64)>,
 }
 
 /// State that [`ApplyContext::rollback`] restores, besides the staged changes.
-pub(super) struct Savepoint {
+pub(crate) struct Savepoint {
     meta: SchedulerMetadata,
     next_position: u32,
     queue_changes: usize,
 }
 
 impl<'a> ApplyContext<'a> {
-    pub(super) fn begin(
+    pub(crate) fn begin(
         staged: &'a mut StagedView<dyn View + 'a>,
         at: LogPosition,
         now: Timestamp,
@@ -126,7 +126,7 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Writes the audit log and the counters, once per entry.
-    pub(super) fn finish(mut self) {
+    pub(crate) fn finish(mut self) {
         self.write_audit();
         let written = self.staged.changes_hash();
         if self.meta != self.stored || written != 0 {
@@ -137,7 +137,7 @@ impl<'a> ApplyContext<'a> {
         self.staged.savepoint();
     }
 
-    pub(super) fn savepoint(&mut self) -> Savepoint {
+    pub(crate) fn savepoint(&mut self) -> Savepoint {
         self.staged.savepoint();
         self.changes_before = self.staged.change_count();
         Savepoint {
@@ -147,7 +147,7 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    pub(super) fn rollback(&mut self, mark: Savepoint) {
+    pub(crate) fn rollback(&mut self, mark: Savepoint) {
         self.staged.rollback();
         self.meta = mark.meta;
         self.next_position = mark.next_position;
@@ -157,12 +157,12 @@ impl<'a> ApplyContext<'a> {
 
     /// Whether the current command has changed so much that it leaves its other items to a later entry. It has handled at least one item by
     /// then, so each entry makes progress.
-    pub(super) fn is_command_change_limit_reached(&self) -> bool {
+    pub(crate) fn is_command_change_limit_reached(&self) -> bool {
         self.staged.change_count() - self.changes_before >= limits::CHANGES_PER_COMMAND_MAX
     }
 
     /// Rejects the current command for now if those before it in the entry have changed very many records.
-    pub(super) fn require_entry_capacity(&self) -> Result<(), Rejection> {
+    pub(crate) fn require_entry_capacity(&self) -> Result<(), Rejection> {
         if self.staged.change_count() < limits::ENTRY_CHANGES_MAX {
             return Ok(());
         }
@@ -171,50 +171,50 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Returns the leader time, which never runs backwards.
-    pub(super) fn now(&self) -> Timestamp {
+    pub(crate) fn now(&self) -> Timestamp {
         self.meta.now
     }
 
     /// Whether new operations are spooled: the scheduler is shut down, or earlier operations are still in the spool.
-    pub(super) fn is_spooling(&self) -> bool {
+    pub(crate) fn is_spooling(&self) -> bool {
         self.meta.shutdown.is_some() || self.meta.spool_len() > 0
     }
 
     /// Returns the log index of the entry.
-    pub(super) fn index(&self) -> u64 {
+    pub(crate) fn index(&self) -> u64 {
         self.at.index
     }
 
     /// Returns a unique token: the index of this entry and the next position in it.
-    pub(super) fn new_attempt_token(&mut self) -> AttemptToken {
+    pub(crate) fn new_attempt_token(&mut self) -> AttemptToken {
         let token = AttemptToken { index: self.at.index, position: self.next_position };
         self.next_position += 1;
         token
     }
 
-    pub(super) fn emit_effect(&mut self, effect: LeaderHint) {
+    pub(crate) fn emit_effect(&mut self, effect: LeaderHint) {
         // Several runs of one command may wake the same duty.
         if self.effects.last() != Some(&effect) {
             self.effects.push(effect);
         }
     }
 
-    pub(super) fn take_effects(&mut self) -> Vec<LeaderHint> {
+    pub(crate) fn take_effects(&mut self) -> Vec<LeaderHint> {
         std::mem::take(&mut self.effects)
     }
 
-    pub(super) fn get<T: DeserializeOwned>(&self, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
+    pub(crate) fn get<T: DeserializeOwned>(&self, key: &Key<'_>) -> Result<Option<T>, StorageFault> {
         read_record(&self.staged, key)
     }
 
-    pub(super) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
+    pub(crate) fn put<T: Serialize>(&mut self, key: &Key<'_>, value: &T) {
         let (table, key) = (key.table(), key.encode());
         let kind = record_kind(table, &key).expect("the key of a record names its kind");
         self.staged.put(table, key, encode(kind, value));
     }
 
     /// Writes a record that counts as its default while it is absent, and so deletes it if it has that value.
-    pub(super) fn put_or_delete<T: Serialize + Default + PartialEq>(&mut self, key: &Key<'_>, value: &T) {
+    pub(crate) fn put_or_delete<T: Serialize + Default + PartialEq>(&mut self, key: &Key<'_>, value: &T) {
         if *value == T::default() {
             self.delete(key);
         } else {
@@ -223,22 +223,22 @@ impl<'a> ApplyContext<'a> {
     }
 
     /// Adds to a counter that has a record of its own, and returns the new count.
-    pub(super) fn add_to_count(&mut self, key: &Key<'_>, change: i64) -> Result<u64, StorageFault> {
+    pub(crate) fn add_to_count(&mut self, key: &Key<'_>, change: i64) -> Result<u64, StorageFault> {
         let count = self.get(key)?.unwrap_or(0u64).saturating_add_signed(change);
         self.put_or_delete(key, &count);
         Ok(count)
     }
 
     /// Writes an index entry, which has a key but no value.
-    pub(super) fn put_key(&mut self, key: &Key<'_>) {
+    pub(crate) fn put_key(&mut self, key: &Key<'_>) {
         self.staged.put(key.table(), key.encode(), Vec::new());
     }
 
-    pub(super) fn delete(&mut self, key: &Key<'_>) {
+    pub(crate) fn delete(&mut self, key: &Key<'_>) {
         self.staged.delete(key.table(), key.encode());
     }
 
-    pub(super) fn resolve_task_ref(&self, task: &TaskRef) -> Result<TaskId, HandlerError> {
+    pub(crate) fn resolve_task_ref(&self, task: &TaskRef) -> Result<TaskId, HandlerError> {
         match task {
             TaskRef::Id(id) => Ok(*id),
             TaskRef::Name { namespace, name } => {
@@ -248,38 +248,38 @@ impl<'a> ApplyContext<'a> {
         }
     }
 
-    pub(super) fn task(&self, id: TaskId) -> Result<Task, HandlerError> {
+    pub(crate) fn task(&self, id: TaskId) -> Result<Task, HandlerError> {
         self.get(&Key::Task(id))?.ok_or_else(|| task_not_found(id))
     }
 
-    pub(super) fn find_status(&self, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
+    pub(crate) fn find_status(&self, id: TaskId) -> Result<Option<TaskStatus>, StorageFault> {
         self.get(&Key::Status(id))
     }
 
     /// Returns a task's status. A task to which the caller has no access looks like one that does not exist.
-    pub(super) fn status(&self, id: TaskId) -> Result<TaskStatus, HandlerError> {
+    pub(crate) fn status(&self, id: TaskId) -> Result<TaskStatus, HandlerError> {
         let status = self.find_status(id)?;
         let visible = status.filter(|status| self.caller.rights.reaches(&status.namespace));
         visible.ok_or_else(|| task_not_found(id))
     }
 
-    pub(super) fn find_run(&self, id: RunId) -> Result<Option<Run>, StorageFault> {
+    pub(crate) fn find_run(&self, id: RunId) -> Result<Option<Run>, StorageFault> {
         self.get(&Key::Run(id))
     }
 
     /// Returns a run that an index, a task or another run names, and that must therefore exist.
-    pub(super) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
+    pub(crate) fn listed_run(&self, id: RunId) -> Result<Run, StorageFault> {
         self.find_run(id)?.ok_or_else(|| StorageFault::Inconsistent(format!("run {id} has no record")))
     }
 
     /// Returns a run. A run to which the caller has no access looks like one that does not exist.
-    pub(super) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
+    pub(crate) fn run(&self, id: RunId) -> Result<Run, HandlerError> {
         let visible = self.find_run(id)?.filter(|run| self.caller.rights.reaches(&run.namespace));
         visible.ok_or_else(|| Rejection::not_found(format!("run {id}")).into())
     }
 
     /// Appends a ledger line to a task and deletes the oldest one beyond the limit.
-    pub(super) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerLineContent) {
+    pub(crate) fn append_ledger_line(&mut self, task: TaskId, status: &mut TaskStatus, fact: LedgerLineContent) {
         match &fact {
             LedgerLineContent::Missed(MissedRange { count, .. }) => {
                 self.meta.missed = self.meta.missed.saturating_add(*count);
@@ -315,17 +315,17 @@ fn task_not_found(id: TaskId) -> HandlerError {
 }
 
 /// Returns the rejection of a command that the state of a task does not allow.
-pub(super) fn wrong_task_state(id: TaskId, status: &TaskStatus, expected: &str) -> Rejection {
+pub(crate) fn wrong_task_state(id: TaskId, status: &TaskStatus, expected: &str) -> Rejection {
     Rejection::wrong_state(format!("task {id}"), status.state.as_str(), expected)
 }
 
 /// Returns the rejection of a command that the state of a run does not allow.
-pub(super) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
+pub(crate) fn wrong_run_state(run: &Run, expected: &str) -> Rejection {
     Rejection::wrong_state(format!("run {}", run.id), run.state.as_str(), expected)
 }
 
 /// Rejects a command that was derived from another generation of a task.
-pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
+pub(crate) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64) -> Result<(), Rejection> {
     match status.generation {
         actual if actual == expected => Ok(()),
         actual => Err(Rejection::Conflict { task: id, expected, actual }),
@@ -333,7 +333,7 @@ pub(super) fn require_generation(id: TaskId, status: &TaskStatus, expected: u64)
 }
 
 /// Rejects a command that was derived from another generation of a named record, such as a calendar. `None` accepts any generation.
-pub(super) fn require_unchanged(kind: &str, name: &str, expected: Option<u64>, actual: u64) -> Result<(), Rejection> {
+pub(crate) fn require_unchanged(kind: &str, name: &str, expected: Option<u64>, actual: u64) -> Result<(), Rejection> {
     match expected {
         Some(expected) if expected != actual => {
             Err(Rejection::Changed { what: format!("{kind} {name:?}"), expected, actual })
@@ -343,7 +343,7 @@ pub(super) fn require_unchanged(kind: &str, name: &str, expected: Option<u64>, a
 }
 
 /// Rejects a command for a task that was dequeued.
-pub(super) fn reject_if_dequeued(id: TaskId, status: &TaskStatus, expected: &str) -> Result<(), Rejection> {
+pub(crate) fn reject_if_dequeued(id: TaskId, status: &TaskStatus, expected: &str) -> Result<(), Rejection> {
     if status.state == TaskState::Terminated {
         return Err(wrong_task_state(id, status, expected));
     }

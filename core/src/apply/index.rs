@@ -1,7 +1,7 @@
 //! Keeps records and indexes consistent. Only this module derives index entries from records.
 
 use super::ctx::{ApplyContext, HandlerError};
-use super::due::due_at;
+use super::runs::due::due_at;
 use crate::calendar::calendars_in_use;
 use crate::command::LeaderHint;
 use crate::error::StorageFault;
@@ -125,7 +125,7 @@ impl ApplyContext<'_> {
     /// Writes or deletes (`None`) a task's status and updates its index entry.
     ///
     /// If the task has ended and its outcome is known, tasks that wait for it are updated too.
-    pub(super) fn set_status(
+    pub(crate) fn set_status(
         &mut self,
         id: TaskId,
         old: Option<&TaskStatus>,
@@ -187,12 +187,12 @@ impl ApplyContext<'_> {
     }
 
     /// Replaces the stored status of a task.
-    pub(super) fn update_status(&mut self, id: TaskId, old: &TaskStatus, new: &TaskStatus) -> Result<(), StorageFault> {
+    pub(crate) fn update_status(&mut self, id: TaskId, old: &TaskStatus, new: &TaskStatus) -> Result<(), StorageFault> {
         self.set_status(id, Some(old), Some(new))
     }
 
     /// Reads the status of a task, lets `change` work on it, and writes it back.
-    pub(super) fn change_status(
+    pub(crate) fn change_status(
         &mut self,
         id: TaskId,
         change: impl FnOnce(&mut Self, &mut TaskStatus) -> Result<(), StorageFault>,
@@ -203,7 +203,7 @@ impl ApplyContext<'_> {
         Ok(self.update_status(id, &old, &status)?)
     }
 
-    pub(super) fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {
+    pub(crate) fn move_key(&mut self, before: &Option<Key<'_>>, after: &Option<Key<'_>>) {
         self.move_keys(before.as_slice(), after.as_slice());
     }
 
@@ -224,7 +224,7 @@ impl ApplyContext<'_> {
     }
 
     /// Tells the releaser of a change that concerns the runs which need an occurrence.
-    pub(super) fn wake_releaser(&mut self, task: TaskId, at: Timestamp) {
+    pub(crate) fn wake_releaser(&mut self, task: TaskId, at: Timestamp) {
         let (task, at) = (Some(task), Some(at));
         self.emit_effect(LeaderHint::WakeReleaser { task, at });
     }
@@ -270,7 +270,7 @@ impl ApplyContext<'_> {
     }
 
     /// Writes or deletes (`None`) a run and updates its index entries. Group capacity that it frees goes to the next blocked run.
-    pub(super) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+    pub(crate) fn set_run(&mut self, id: RunId, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
         let before = old.map(run_index_keys).unwrap_or_default();
         let after = new.map(run_index_keys).unwrap_or_default();
         for key in before.iter().flatten().filter(|key| !after.iter().flatten().any(|new| new == *key)) {
@@ -303,7 +303,7 @@ impl ApplyContext<'_> {
     }
 
     /// Replaces a stored run.
-    pub(super) fn update_run(&mut self, old: &Run, new: &Run) -> Result<(), StorageFault> {
+    pub(crate) fn update_run(&mut self, old: &Run, new: &Run) -> Result<(), StorageFault> {
         self.set_run(old.id, Some(old), Some(new))
     }
 

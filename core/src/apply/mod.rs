@@ -4,60 +4,37 @@
 //! context, which maintains the indexes. If a handler rejects a command, its staged changes are rolled back.
 
 mod access;
-mod after;
-mod assign;
+pub(crate) mod alerts;
 mod audit;
 mod authorize;
-mod backfill;
-mod calendar;
-mod cancel;
-mod children;
 mod clock;
-mod complete;
 mod configure;
 mod ctx;
-mod dequeue;
-mod due;
-mod fire;
-mod follow;
-mod group;
+pub(crate) mod dependencies;
 mod history;
 mod index;
-mod move_task;
-mod needs;
-mod notice;
-mod outcomes;
-mod overlap;
-mod pause;
-mod problems;
-mod queue;
-mod rate;
 mod requests;
-mod resolve;
-mod retain;
-mod retry;
-mod revisions;
 mod runs;
-mod search;
-mod session;
-mod spool;
-mod submit;
 mod switch;
-mod trigger;
-mod unique;
-mod update;
+pub(crate) mod tasks;
 mod upgrade;
-mod worker;
+pub(crate) mod workers;
 
 use crate::command::{Command, CommandWithOrigin, Entry, Outcome, Reply};
 use crate::error::{Rejection, StorageFault};
 use crate::ids::TaskId;
 use crate::tables::{MemTables, StagedView, View};
 use crate::time::Timestamp;
-use complete::AttemptReport;
+use alerts::{notice, problems};
 pub use ctx::LogPosition;
 use ctx::{ApplyContext, HandlerError};
-pub use session::decide_held_attempt_action;
+use dependencies::needs;
+use history::retain;
+use runs::complete::AttemptReport;
+use runs::{assign, backfill, cancel, children, complete, due, queue, resolve, retry, trigger};
+use tasks::{calendar, dequeue, fire, move_task, pause, search, spool, submit, update};
+pub use workers::session::decide_held_attempt_action;
+use workers::{session, worker};
 
 pub(crate) use index::{
     failed_job_key, need_keys, needed_by_keys, run_index_keys, task_expiry_key, task_index_key, task_list_sort_times,

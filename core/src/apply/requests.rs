@@ -12,7 +12,7 @@ use crate::tables::Key;
 type Handler<'a> = fn(&mut ApplyContext<'a>, &CommandWithOrigin) -> Result<Reply, HandlerError>;
 
 /// Applies a command unless its request has a stored reply. Rejections are not stored.
-pub(super) fn apply_once<'a>(
+pub(crate) fn apply_once<'a>(
     ctx: &mut ApplyContext<'a>,
     item: &CommandWithOrigin,
     handler: Handler<'a>,

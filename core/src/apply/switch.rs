@@ -5,7 +5,7 @@ use crate::command::{LeaderHint, Reply};
 use crate::error::Rejection;
 
 /// Stops firing tasks. Runs that have started continue, and new operations stay in the spool.
-pub(super) fn shutdown(ctx: &mut ApplyContext<'_>, message: &str) -> Result<Reply, HandlerError> {
+pub(crate) fn shutdown(ctx: &mut ApplyContext<'_>, message: &str) -> Result<Reply, HandlerError> {
     if let Some(message) = &ctx.meta.shutdown {
         return Err(Rejection::wrong_state(
             "the scheduler",
@@ -19,7 +19,7 @@ pub(super) fn shutdown(ctx: &mut ApplyContext<'_>, message: &str) -> Result<Repl
 }
 
 /// Releases the spool, then fires tasks again.
-pub(super) fn start_scheduler(ctx: &mut ApplyContext<'_>) -> Result<Reply, HandlerError> {
+pub(crate) fn start_scheduler(ctx: &mut ApplyContext<'_>) -> Result<Reply, HandlerError> {
     if ctx.meta.shutdown.take().is_none() {
         return Err(Rejection::wrong_state("the scheduler", "running", "nothing to start").into());
     }

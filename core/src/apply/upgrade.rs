@@ -9,7 +9,7 @@ use crate::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
 ///
 /// A level that this release does not know still changes the state, and the next entry then stops this node: the others have the newer
 /// release, and continue.
-pub(super) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Result<Reply, HandlerError> {
+pub(crate) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Result<Reply, HandlerError> {
     if level < ctx.meta.level || (now && level == ctx.meta.level) {
         return Err(Rejection::wrong_state(
             "the cluster",
@@ -31,7 +31,7 @@ pub(super) fn upgrade(ctx: &mut ApplyContext<'_>, level: u32, now: bool) -> Resu
 }
 
 /// Shuts the scheduler down for the operator of a restored cluster, who starts it when the old one is gone.
-pub(super) fn mark_restored(
+pub(crate) fn mark_restored(
     ctx: &mut ApplyContext<'_>,
     message: &str,
     skipped_ids: u64,

@@ -15,7 +15,7 @@ use crate::error::{Rejection, StorageFault};
 use crate::limits;
 use crate::tables::{Key, Table, View, keys};
 
-pub(super) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) -> Result<Reply, HandlerError> {
+pub(crate) fn apply_change(ctx: &mut ApplyContext<'_>, change: &AccessChange) -> Result<Reply, HandlerError> {
     let reply = match change {
         AccessChange::CreateToken(token) => {
             token.check()?;
@@ -138,7 +138,7 @@ impl ApplyContext<'_> {
     }
 
     /// Deletes tokens that expired long ago, in bounded steps. Returns their number.
-    pub(super) fn prune_expired_tokens(&mut self) -> Result<u64, StorageFault> {
+    pub(crate) fn prune_expired_tokens(&mut self) -> Result<u64, StorageFault> {
         let until = self.now().plus_millis(-limits::EXPIRED_TOKEN_RETENTION_MS);
         let (from, to) = keys::TokenExpiry::until(until);
         let expired = self.staged.scan(Table::Access, &from, &to, limits::ITEMS_PER_COMMAND_MAX)?;

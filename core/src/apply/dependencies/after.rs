@@ -1,0 +1,334 @@
+//! Tasks that wait for other tasks. A *downstream* task is listed under each of its *upstream* tasks. With the schedule `after`, it becomes
+//! due when they have all ended, or when one ends with the wrong outcome. With `after_each`, it stays listed, and runs after each of their
+//! runs.
+//!
+//! A downstream task is fired like any other, so that pauses, shutdown and ledger apply to it, and a chain of failures is processed in
+//! bounded steps.
+
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::dependencies::needs::needing_tasks;
+use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::MissedRange;
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::limits;
+use crate::run::reason::NoRunReason;
+use crate::run::{Run, RunState};
+use crate::schedule::{RequiredOutcome, Schedule};
+use crate::tables::{Key, keys};
+use crate::task::{NextRun, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
+
+impl ApplyContext<'_> {
+    /// Finds the upstream tasks of a new task. The caller writes `status`.
+    pub(crate) fn find_upstreams(
+        &self,
+        status: &mut TaskStatus,
+        upstreams: &[TaskRef],
+        on: RequiredOutcome,
+    ) -> Result<(), HandlerError> {
+        let field = match status.kind {
+            ScheduleKind::Chained => "schedule.after_each",
+            _ => "schedule.after",
+        };
+        let invalid = |problem: String| Rejection::invalid(field, problem);
+        let mut has_runs_to_follow = false;
+        for upstream in upstreams {
+            let found = self.resolve_task_ref(upstream).and_then(|id| Ok((id, self.status(id)?)));
+            let (id, upstream_status) = match found {
+                // Tasks of other namespaces look like tasks that do not exist.
+                Ok((id, found)) if found.namespace == status.namespace => (id, found),
+                Ok(_) | Err(HandlerError::Reject(_)) => {
+                    let name = match upstream {
+                        TaskRef::Name { namespace, name } if *namespace == status.namespace => name.clone(),
+                        other => other.to_string(),
+                    };
+                    let (field, namespace) = (field.to_owned(), status.namespace.clone());
+                    return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
+                }
+                Err(fault) => return Err(fault),
+            };
+            if upstream_status.state == TaskState::Terminated {
+                return Err(invalid(format!("task {upstream} was dequeued, so it will never end")).into());
+            }
+            if status.kind == ScheduleKind::Chained && upstream_status.kind == ScheduleKind::OneShot {
+                let problem = format!("task {upstream} runs only once; use `after` to run a task once after it");
+                return Err(invalid(problem).into());
+            }
+            has_runs_to_follow |= !upstream_status.state.is_ended();
+            if let Some(problem) = upstream_fail_reason(id, &upstream_status, on) {
+                return Err(invalid(problem.to_string()).into());
+            }
+            if upstream_status.dependents >= limits::DEPENDENTS_MAX {
+                return Err(invalid(NoRunReason::UpstreamFull(id).to_string()).into());
+            }
+            if !status.waits_for.contains(&id) {
+                status.waits_for.push(id);
+            }
+        }
+        if status.kind == ScheduleKind::Chained && !has_runs_to_follow {
+            return Err(invalid("all these tasks have ended, so there are no runs to follow".to_owned()).into());
+        }
+        status.waits_on = on;
+        Ok(())
+    }
+
+    /// Lists a task under its upstream tasks. The caller writes `status`.
+    pub(crate) fn wait_for_upstreams(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+        for upstream in std::mem::take(&mut status.waits_for) {
+            let Some(old) = self.find_status(upstream)? else {
+                status.fail_reason = Some(NoRunReason::UpstreamDeleted(upstream));
+                continue;
+            };
+            if let Some(problem) = upstream_fail_reason(upstream, &old, status.waits_on) {
+                status.fail_reason = Some(problem);
+            } else if status.kind == ScheduleKind::Chained && old.kind == ScheduleKind::OneShot {
+                // The upstream task was changed while this task was in the spool.
+                status.fail_reason = Some(NoRunReason::UpstreamRunsOnce(upstream));
+            } else if old.dependents >= limits::DEPENDENTS_MAX {
+                // Tasks in the spool were not counted when this one was submitted.
+                status.fail_reason = Some(NoRunReason::UpstreamFull(upstream));
+            } else if !old.has_final_outcome() {
+                status.waits_for.push(upstream);
+                self.put_key(&Key::Dependent(upstream, id));
+                let mut new = old.clone();
+                new.dependents += 1;
+                self.update_status(upstream, &old, &new)?;
+            } else if status.kind != ScheduleKind::Chained
+                && let Some(input) = self.input_from_ended_task(upstream, &old)?
+            {
+                self.add_input(id, status, &input)?;
+            }
+        }
+        if status.kind != ScheduleKind::Chained {
+            return self.make_due_if_done_waiting(id, status);
+        }
+        if let Some(reason) = status.fail_reason.clone() {
+            status.is_orphan = true;
+            self.record_not_followed(id, status, MissedRange::single(self.now(), reason))?;
+        } else if status.waits_for.is_empty() {
+            status.fail_reason = Some(NoRunReason::AllUpstreamEnded);
+        }
+        self.make_due_if_done_waiting(id, status)?;
+        self.make_due_for_run_to_follow(id, status)
+    }
+
+    /// Returns the input from the last run of a task. `None` if that run was deleted or is a backfill: an empty input would pass for
+    /// its result.
+    fn input_from_ended_task(
+        &self,
+        id: TaskId,
+        status: &TaskStatus,
+    ) -> Result<Option<(String, Vec<u8>)>, StorageFault> {
+        let newest = self.find_run(RunId::new(id, status.newest_run))?;
+        let newest = newest.filter(|run| !run.origin.is_backfill());
+        if newest.is_none() && status.newest_run > 0 {
+            return Ok(None);
+        }
+        self.input_from(id, newest.as_ref()).map(Some)
+    }
+
+    /// Makes a task due if it waits for nothing more, or its wait can no longer succeed.
+    fn make_due_if_done_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+        if status.fail_reason.is_some() {
+            self.stop_waiting(id, status)?;
+        }
+        status.next = if status.waits_for.is_empty() { NextRun::At(self.now()) } else { NextRun::Never };
+        Ok(())
+    }
+
+    /// Removes a task from the lists of its upstream tasks. The caller writes `status`.
+    pub(crate) fn stop_waiting(&mut self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+        for upstream in std::mem::take(&mut status.waits_for) {
+            self.delete(&Key::Dependent(upstream, id));
+            if let Some(old) = self.find_status(upstream)? {
+                let mut new = old.clone();
+                new.dependents = new.dependents.saturating_sub(1);
+                self.update_status(upstream, &old, &new)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Returns the tasks that are listed under an upstream task.
+    fn dependents(&self, upstream: TaskId) -> Result<Vec<TaskId>, StorageFault> {
+        keys::Dependent::with(upstream).ids(&self.staged, limits::DEPENDENTS_MAX as usize)
+    }
+
+    /// Returns the names of the tasks that depend on a task.
+    pub(crate) fn dependent_names(&self, upstream: TaskId) -> Result<Vec<String>, HandlerError> {
+        let (spec, mut ids) = (self.task(upstream)?.spec, self.dependents(upstream)?);
+        if let Some(name) = &spec.name {
+            ids.extend(needing_tasks(&self.staged, &spec.namespace, name)?);
+        }
+        ids.into_iter().map(|id| Ok(self.name_or_id(id)?)).collect()
+    }
+
+    /// Returns a task that runs after each run of `upstream`, if there is any.
+    pub(crate) fn find_chained_downstream(&self, upstream: TaskId) -> Result<Option<TaskId>, StorageFault> {
+        for id in self.dependents(upstream)? {
+            if self.dependent_status(id)?.kind == ScheduleKind::Chained {
+                return Ok(Some(id));
+            }
+        }
+        Ok(None)
+    }
+
+    fn dependent_status(&self, downstream: TaskId) -> Result<TaskStatus, StorageFault> {
+        let missing = || StorageFault::Inconsistent(format!("waiting task {downstream} has no record"));
+        self.find_status(downstream)?.ok_or_else(missing)
+    }
+
+    /// Updates the tasks that wait for a task that has ended. The caller sets its `dependents` to 0.
+    pub(crate) fn release_dependents(&mut self, upstream: TaskId, ended: &TaskStatus) -> Result<(), StorageFault> {
+        let input = self.input_from_ended_task(upstream, ended)?;
+        let is_dequeued = ended.state == TaskState::Terminated;
+        let name = &self.name_or_id(upstream)?;
+        // A downstream task is meant to end with the schedule of its upstream task. Any other end is a surprise for its owner.
+        let is_lost = is_dequeued || ended.is_orphan;
+        let reason = NoRunReason::UpstreamEnded(name.clone(), ended.state);
+        for downstream in self.dependents(upstream)? {
+            let old = self.dependent_status(downstream)?;
+            let mut new = old.clone();
+            if old.kind != ScheduleKind::Chained {
+                self.end_wait_for_upstream(downstream, &mut new, upstream, ended.state, input.as_ref())?;
+                self.update_status(downstream, &old, &new)?;
+                continue;
+            }
+            self.delete(&Key::Dependent(upstream, downstream));
+            new.waits_for.retain(|id| *id != upstream);
+            if is_lost {
+                new.is_orphan = new.waits_for.is_empty();
+                self.record_not_followed(downstream, &mut new, MissedRange::single(self.now(), reason.clone()))?;
+            }
+            if new.waits_for.is_empty() {
+                // The downstream task first works off its list of upstream runs, and then ends.
+                new.fail_reason = Some(reason.clone());
+                new.is_orphan = is_lost;
+                if new.next == NextRun::Never {
+                    new.next = NextRun::At(self.now());
+                }
+            } else if is_dequeued {
+                // Remove the name from the downstream definition, where it would seem to refer to any later task with that name.
+                let references = [TaskRef::Id(upstream), TaskRef::parse(name, &ended.namespace)];
+                self.edit_upstreams(downstream, |upstreams| upstreams.retain(|other| !references.contains(other)))?;
+                new.generation += 1;
+            }
+            self.update_status(downstream, &old, &new)?;
+        }
+        Ok(())
+    }
+
+    /// Removes an upstream task from those that a task waits for before its only run. The caller writes `status`.
+    fn end_wait_for_upstream(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        upstream: TaskId,
+        ended: TaskState,
+        input: Option<&(String, Vec<u8>)>,
+    ) -> Result<(), StorageFault> {
+        self.delete(&Key::Dependent(upstream, id));
+        status.waits_for.retain(|other| *other != upstream);
+        status.fail_reason = outcome_fail_reason(upstream, ended, status.waits_on);
+        if let Some(input) = input {
+            self.add_input(id, status, input)?;
+        }
+        self.make_due_if_done_waiting(id, status)
+    }
+
+    /// Updates the tasks that wait for the task of an ended run; `kind` is that task's kind of schedule. Returns the number of tasks that
+    /// keep waiting.
+    pub(crate) fn update_dependents_after_run(&mut self, kind: ScheduleKind, run: &Run) -> Result<u32, StorageFault> {
+        let (upstream, is_success) = (run.id.task, run.state == RunState::Finished);
+        let ended = if is_success { TaskState::Finished } else { TaskState::Failed };
+        let input = self.input_from(upstream, Some(run))?;
+        // A recurring upstream task never ends, so its next run ends the wait. A backfill does not, because it repeats the past.
+        let ends_wait = kind != ScheduleKind::OneShot && !run.origin.is_backfill();
+        let mut left = 0;
+        for downstream in self.dependents(upstream)? {
+            let old = self.dependent_status(downstream)?;
+            let mut new = old.clone();
+            match old.kind {
+                ScheduleKind::Chained if old.waits_on.is_met_by(is_success) => {
+                    self.add_run_to_follow(downstream, &mut new, run, &input)?;
+                }
+                ScheduleKind::Chained => {
+                    let reason = NoRunReason::UpstreamRunOutcome(run.id, run.state, old.waits_on);
+                    let day = run.origin.is_backfill().then(|| run.occurrence_time());
+                    self.record_skipped(downstream, &mut new, day.unwrap_or(self.now()), reason);
+                }
+                _ if ends_wait => self.end_wait_for_upstream(downstream, &mut new, upstream, ended, Some(&input))?,
+                _ => {}
+            }
+            left += u32::from(new.waits_for.contains(&upstream));
+            if new != old {
+                self.update_status(downstream, &old, &new)?;
+            }
+        }
+        Ok(left)
+    }
+
+    /// Writes the new name of a task into the definitions of the tasks that wait for it.
+    pub(crate) fn rename_upstream(&mut self, id: TaskId, old: &TaskSpec, new: &TaskSpec) -> Result<(), StorageFault> {
+        if old.name.is_none() || old.name == new.name {
+            return Ok(());
+        }
+        let (before, after) = (reference_to(id, old), reference_to(id, new));
+        for downstream in self.dependents(id)? {
+            self.edit_upstreams(downstream, |upstreams| {
+                let named = upstreams.iter_mut().filter(|upstream| **upstream == before);
+                named.for_each(|upstream| upstream.clone_from(&after));
+            })?;
+            // An update that was derived from the old definition must not bring the old name back.
+            let old = self.dependent_status(downstream)?;
+            let mut new = old.clone();
+            new.generation += 1;
+            self.update_status(downstream, &old, &new)?;
+        }
+        Ok(())
+    }
+
+    /// Updates the upstream names in the definition of a task that leaves the spool. Renames do not reach a task while it is spooled.
+    pub(crate) fn refresh_upstream_names(&mut self, id: TaskId, upstreams: &[TaskId]) -> Result<(), StorageFault> {
+        let mut present = Vec::new();
+        for upstream in upstreams {
+            let task: Option<Task> = self.get(&Key::Task(*upstream))?;
+            present.extend(task.map(|task| reference_to(*upstream, &task.spec)));
+        }
+        if present.is_empty() {
+            return Ok(());
+        }
+        self.edit_upstreams(id, |written| {
+            // The lists match by position, unless an upstream task was deleted or is named twice.
+            if written.len() == present.len() {
+                let named = written.iter_mut().zip(present).filter(|(old, _)| matches!(old, TaskRef::Name { .. }));
+                named.for_each(|(old, new)| *old = new);
+            }
+        })
+    }
+
+    fn edit_upstreams(&mut self, id: TaskId, edit: impl FnOnce(&mut Vec<TaskRef>)) -> Result<(), StorageFault> {
+        if let Some(mut task) = self.get::<Task>(&Key::Task(id))?
+            && let Schedule::After { parents, .. } = &mut task.spec.schedule
+        {
+            edit(parents);
+            self.put(&Key::Task(id), &task);
+        }
+        Ok(())
+    }
+}
+
+/// Returns how a definition names a task.
+fn reference_to(id: TaskId, spec: &TaskSpec) -> TaskRef {
+    let namespace = spec.namespace.clone();
+    spec.name.clone().map_or(TaskRef::Id(id), |name| TaskRef::Name { namespace, name })
+}
+
+/// Returns why a downstream task can never run, if its upstream task has ended with the wrong outcome.
+fn upstream_fail_reason(upstream: TaskId, status: &TaskStatus, on: RequiredOutcome) -> Option<NoRunReason> {
+    if status.has_final_outcome() { outcome_fail_reason(upstream, status.state, on) } else { None }
+}
+
+fn outcome_fail_reason(upstream: TaskId, ended: TaskState, on: RequiredOutcome) -> Option<NoRunReason> {
+    let is_met = ended != TaskState::Terminated && on.is_met_by(ended == TaskState::Finished);
+    (!is_met).then_some(NoRunReason::UpstreamOutcome(upstream, ended, on))
+}

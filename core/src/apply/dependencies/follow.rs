@@ -1,0 +1,175 @@
+//! The list of ended upstream runs for which a downstream task has yet to run ([`crate::dependencies::follow`]). Methods that take `status` leave it to
+//! the caller to write it.
+
+use crate::apply::ctx::ApplyContext;
+use crate::apply::runs::NewRun;
+use crate::dependencies::follow::FollowedRun;
+use crate::error::StorageFault;
+use crate::history::ledger::{LedgerLineContent, MissedRange};
+use crate::ids::TaskId;
+use crate::limits;
+use crate::run::reason::NoRunReason;
+use crate::run::{Run, RunOrigin, RunState};
+use crate::tables::Key;
+use crate::task::{NextRun, ScheduleKind, Task, TaskStatus};
+
+impl NewRun {
+    /// Passes the origin, time, parameters and inputs from an upstream run on to the new run.
+    pub(crate) fn follow(&mut self, followed: FollowedRun) {
+        let scheduled_at = followed.downstream_scheduled_at();
+        if let Some(origin) = followed.origin {
+            self.origin = origin;
+            self.scheduled_at = scheduled_at;
+        }
+        self.params = followed.params;
+        self.inputs = followed.inputs;
+    }
+}
+
+impl ApplyContext<'_> {
+    /// Returns the name of a task, or its id if it has none.
+    pub(crate) fn name_or_id(&self, id: TaskId) -> Result<String, StorageFault> {
+        let task: Option<Task> = self.get(&Key::Task(id))?;
+        Ok(task.and_then(|task| task.spec.name).unwrap_or_else(|| id.to_string()))
+    }
+
+    /// Returns the input that a task gives to others. Only a finished run has a result: in any other run, the field holds data for the next
+    /// attempt.
+    pub(crate) fn input_from(&self, task: TaskId, run: Option<&Run>) -> Result<(String, Vec<u8>), StorageFault> {
+        let result = run.filter(|run| run.state == RunState::Finished).map(|run| run.result.clone());
+        Ok((self.name_or_id(task)?, result.unwrap_or_default()))
+    }
+
+    /// Appends an ended run to a downstream task's list, and makes the downstream task due.
+    pub(crate) fn add_run_to_follow(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        run: &Run,
+        input: &(String, Vec<u8>),
+    ) -> Result<(), StorageFault> {
+        let followed = FollowedRun {
+            origin: Some(RunOrigin::After {
+                run: run.id,
+                scheduled_at: run.occurrence_time(),
+                is_backfill: run.origin.is_backfill(),
+            }),
+            ended_at: self.now(),
+            params: run.params.clone(),
+            inputs: vec![input.clone()],
+        };
+        let at = followed.downstream_scheduled_at();
+        if status.pause.is_some() && !followed.origin.as_ref().is_some_and(RunOrigin::waits_for_resume) {
+            self.record_skipped(id, status, at, NoRunReason::Paused(String::new()));
+        } else if status.to_follow.end - status.to_follow.start >= limits::RUNS_TO_FOLLOW_MAX {
+            let reason = NoRunReason::UpstreamBacklog(run.id);
+            self.record_not_followed(id, status, MissedRange::single(at, reason))?;
+        } else {
+            self.push_run_to_follow(id, status, &followed);
+            if status.next == NextRun::Never {
+                status.next = NextRun::At(followed.ended_at);
+            }
+        }
+        Ok(())
+    }
+
+    /// Keeps the result of an upstream task for the only run of a task. The task fails if its inputs become too large.
+    pub(crate) fn add_input(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        input: &(String, Vec<u8>),
+    ) -> Result<(), StorageFault> {
+        let mut inputs = self.take_run_to_follow(id, status)?.map_or_else(Vec::new, |kept| kept.inputs);
+        inputs.push(input.clone());
+        let bytes: usize = inputs.iter().map(|(_, result)| result.len()).sum();
+        if bytes > limits::INPUTS_BYTES_MAX {
+            status.fail_reason.get_or_insert(NoRunReason::InputsTooLarge(bytes as u64));
+            return Ok(());
+        }
+        let collected = FollowedRun { origin: None, ended_at: self.now(), params: Vec::new(), inputs };
+        self.push_run_to_follow(id, status, &collected);
+        Ok(())
+    }
+
+    fn push_run_to_follow(&mut self, id: TaskId, status: &mut TaskStatus, followed: &FollowedRun) {
+        self.put(&Key::Followed(id, status.to_follow.end), followed);
+        status.to_follow.end += 1;
+    }
+
+    fn oldest_run_to_follow(&self, id: TaskId, status: &TaskStatus) -> Result<Option<FollowedRun>, StorageFault> {
+        if status.to_follow.is_empty() {
+            return Ok(None);
+        }
+        let found = self.get(&Key::Followed(id, status.to_follow.start))?;
+        let missing = || StorageFault::Inconsistent(format!("a run that task {id} has to follow has no record"));
+        found.map(Some).ok_or_else(missing)
+    }
+
+    /// Removes the oldest entry of a task's list, and returns it.
+    pub(crate) fn take_run_to_follow(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<Option<FollowedRun>, StorageFault> {
+        let oldest = self.oldest_run_to_follow(id, status)?;
+        if oldest.is_some() {
+            self.delete(&Key::Followed(id, status.to_follow.start));
+            status.to_follow.start += 1;
+        }
+        Ok(oldest)
+    }
+
+    /// Makes a task due for the oldest entry of its list, if there is one.
+    pub(crate) fn make_due_for_run_to_follow(&self, id: TaskId, status: &mut TaskStatus) -> Result<(), StorageFault> {
+        if let Some(oldest) = self.oldest_run_to_follow(id, status)? {
+            // The time may have been set back since.
+            status.next = NextRun::At(oldest.ended_at.min(self.now()));
+        }
+        Ok(())
+    }
+
+    /// Empties the list of a task with a new schedule, unless the task has the schedule `after_each` both before and after the change.
+    pub(crate) fn drop_runs_to_follow_of_old_schedule(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+    ) -> Result<(), StorageFault> {
+        let oldest = self.oldest_run_to_follow(id, status)?;
+        if status.kind == ScheduleKind::Chained && oldest.is_some_and(|oldest| oldest.origin.is_some()) {
+            return Ok(());
+        }
+        self.drop_runs_to_follow(id, status, NoRunReason::Rescheduled)
+    }
+
+    /// Empties a task's list, with one ledger line for all runs in it.
+    pub(crate) fn drop_runs_to_follow(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        reason: NoRunReason,
+    ) -> Result<(), StorageFault> {
+        let mut times = Vec::new();
+        while let Some(followed) = self.take_run_to_follow(id, status)? {
+            times.extend(followed.origin.is_some().then(|| followed.downstream_scheduled_at()));
+        }
+        if let Some((first, last)) = times.iter().min().zip(times.iter().max()) {
+            let range = MissedRange { last: *last, count: times.len() as u64, ..MissedRange::single(*first, reason) };
+            self.record_not_followed(id, status, range)?;
+        }
+        Ok(())
+    }
+
+    /// Records a miss of a downstream task, and opens its problem.
+    pub(crate) fn record_not_followed(
+        &mut self,
+        id: TaskId,
+        status: &mut TaskStatus,
+        range: MissedRange,
+    ) -> Result<(), StorageFault> {
+        status.recent.missed_at = Some(self.now());
+        self.report_missed(id, status, &range)?;
+        self.append_ledger_line(id, status, LedgerLineContent::Missed(range));
+        Ok(())
+    }
+}

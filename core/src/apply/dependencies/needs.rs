@@ -1,0 +1,275 @@
+//! `Release`, and the rules of the policy `needs` ([`crate::dependencies::needs`]).
+
+use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_run_state};
+use crate::apply::runs::children::end_of_grace;
+use crate::apply::runs::due::deadline;
+use crate::command::{NeededOccurrence, Reply};
+use crate::dependencies::needs::{NeedState, needing_tasks, read_need_states};
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{RunId, TaskId};
+use crate::limits;
+use crate::run::WaitReason::Needing;
+use crate::run::reason::RunReason;
+use crate::run::{Need, Run, RunOrigin, RunState};
+use crate::tables::{Key, keys};
+use crate::task::{NextRun, Policy, ScheduleKind, TaskSpec, TaskStatus};
+use crate::time::Timestamp;
+use std::collections::{BTreeMap, BTreeSet};
+
+const FIELD: &str = "policy.needs";
+
+/// Stores the occurrences that a run needs. Releases it if their runs have finished, and fails it if one of them can never have a run.
+pub(crate) fn release(
+    ctx: &mut ApplyContext<'_>,
+    id: RunId,
+    generation: u64,
+    time_before_jitter: Option<Timestamp>,
+    needed: &[NeededOccurrence],
+) -> Result<Reply, HandlerError> {
+    ctx.require_entry_capacity()?;
+    let (old, old_status) = (ctx.run(id)?, ctx.status(id.task)?);
+    let is_planned_for_run = old.needs.iter().map(|need| need.task).eq(needed.iter().map(|item| item.task));
+    if old.state.is_terminal() || !old.has_unmet_needs() || !is_planned_for_run {
+        return Err(wrong_run_state(&old, "it does not wait for these tasks").into());
+    }
+    require_generation(id.task, &old_status, generation)?;
+    let (mut run, mut status) = (old.clone(), old_status.clone());
+    run.time_before_jitter = old.time_before_jitter.or(time_before_jitter);
+    for (need, item) in run.needs.iter_mut().zip(needed) {
+        if let Some(status) = ctx.find_status(item.task)? {
+            require_generation(item.task, &status, item.generation)?;
+        }
+        need.at = item.at;
+    }
+    let states = read_need_states(&ctx.staged, &run, &old_status)?;
+    let hopeless = states.iter().find(|state| state.status.is_none() || state.need.at.is_none());
+    let mut failure = hopeless.map(|state| RunReason::NeedImpossible(state.summary()));
+    if failure.is_none() && states.iter().all(NeedState::is_met) {
+        failure = copy_inputs(&mut run, states).err();
+    }
+    match failure {
+        Some(reason) => ctx.end_run(&mut status, &old, run, RunState::Failed, reason)?,
+        None => ctx.store_needs(&mut status, &old, run)?,
+    }
+    ctx.update_status(id.task, &old_status, &status)?;
+    Ok(Reply::Done)
+}
+
+/// Marks the needs of a run as met, and gives it the results. Returns the reason if they are too large.
+fn copy_inputs(run: &mut Run, states: Vec<NeedState<'_>>) -> Result<(), RunReason> {
+    // A deleted run gives no input rather than an empty one, so that a program that reads it fails.
+    let input = |state: &NeedState<'_>| Some((state.name.to_owned(), state.run.as_ref()?.result.clone()));
+    let inputs: BTreeMap<_, _> = states.iter().filter_map(input).collect();
+    let bytes: usize = inputs.values().map(Vec::len).sum();
+    if bytes > limits::INPUTS_BYTES_MAX {
+        return Err(RunReason::InputsTooLarge(bytes as u64));
+    }
+    run.inputs = inputs.into_iter().collect();
+    for (need, state) in run.needs.iter_mut().zip(states) {
+        need.met_by = Some(state.run.map_or(0, |run| run.id.number));
+    }
+    Ok(())
+}
+
+/// All methods that take a mutable `status` leave it to the caller to write it.
+impl ApplyContext<'_> {
+    /// Checks the needs of a definition. `old` are the definition and the policies that it replaces.
+    pub(crate) fn check_needs(
+        &self,
+        id: TaskId,
+        spec: &TaskSpec,
+        policy: &Policy,
+        old: Option<(&TaskSpec, &Policy)>,
+    ) -> Result<(), HandlerError> {
+        let refuse = |field: &str, problem: String| Err(Rejection::invalid(field, problem).into());
+        let (namespace, recurs) = (&spec.namespace, spec.schedule.is_periodic());
+        if let Some((old, _)) = old.filter(|(old, _)| old.schedule.is_periodic() && (!recurs || spec.name.is_none()))
+            && let Some(name) = &old.name
+            && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
+        {
+            let field = if recurs { "name" } else { "schedule" };
+            return refuse(field, format!("task {by} needs this task, so it must recur and have a name"));
+        }
+        // The name of a dequeued task can still be needed.
+        if let Some(name) = spec.name.as_ref().filter(|_| !recurs)
+            && let Some(by) = needing_tasks(&self.staged, namespace, name)?.first()
+        {
+            return refuse("name", format!("task {by} needs a task with this name, which must therefore recur"));
+        }
+        if !recurs && !policy.needs.is_empty() {
+            return refuse(FIELD, "goes with a schedule that recurs: every, cron or rrule".to_owned());
+        }
+        for name in policy.needs.iter().filter(|name| old.is_none_or(|(_, old)| !old.needs.contains(name))) {
+            let Some((_, needed)) = self.find_named(namespace, name)? else {
+                let (field, namespace, name) = (FIELD.to_owned(), namespace.clone(), name.clone());
+                return Err(Rejection::UnknownUpstream { field, namespace, name }.into());
+            };
+            if needed.kind != ScheduleKind::Periodic {
+                return refuse(FIELD, format!("task {name} does not recur; expected one with every, cron or rrule"));
+            }
+            let most = limits::DEPENDENTS_MAX as usize;
+            if needing_tasks(&self.staged, namespace, name)?.len() >= most {
+                return refuse(FIELD, format!("{most} tasks need task {name} already, which is the maximum"));
+            }
+        }
+        // A new task can close a cycle too, under the name of a dequeued one.
+        let (mut open, mut seen) = (policy.needs.clone(), BTreeSet::new());
+        while let Some(name) = open.pop() {
+            let found = self.find_named(namespace, &name)?;
+            if spec.name.as_ref() == Some(&name) || found.as_ref().is_some_and(|(needed, _)| *needed == id) {
+                return refuse(FIELD, format!("task {name} would need itself, directly or through others"));
+            }
+            open.extend(
+                found
+                    .filter(|(needed, _)| seen.insert(*needed))
+                    .into_iter()
+                    .flat_map(|(_, status)| status.policy.needs),
+            );
+            if seen.len() > limits::CYCLE_SEARCH_MAX {
+                return refuse(
+                    FIELD,
+                    format!("leads to more than {} tasks, too many to check for a cycle", limits::CYCLE_SEARCH_MAX),
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn find_named(&self, namespace: &str, name: &str) -> Result<Option<(TaskId, TaskStatus)>, StorageFault> {
+        let Some(id) = self.get(&Key::Name(namespace, name))? else {
+            return Ok(None);
+        };
+        Ok(self.find_status(id)?.map(|status| (id, status)))
+    }
+
+    /// Returns the needs of a run that begins to wait.
+    pub(crate) fn new_needs(&mut self, status: &TaskStatus, origin: &RunOrigin) -> Result<Vec<Need>, StorageFault> {
+        let mut needs = Vec::new();
+        for name in status.policy.needs.iter().filter(|_| !matches!(origin, RunOrigin::Manual(_))) {
+            let found = self.find_named(&status.namespace, name)?;
+            let task = found.as_ref().map_or(TaskId(0), |(id, _)| *id);
+            needs.push(Need { task, at: None, met_by: None });
+            if let Some((_, mut needed)) = found.filter(|(_, needed)| !needed.is_needed) {
+                // No index depends on this flag, so the record is written directly.
+                needed.is_needed = true;
+                self.put(&Key::Status(task), &needed);
+            }
+        }
+        Ok(needs)
+    }
+
+    /// Returns the end of a wait for needs that begins now.
+    pub(crate) fn end_of_wait_for_needs(&self, status: &TaskStatus, run: &Run) -> Timestamp {
+        deadline(run).unwrap_or_else(|| match status.next {
+            NextRun::At(next) if run.waits_until_next_occurrence() && next > self.now() => next,
+            // Without any grace, the leader still gets the time to look at the run.
+            _ => end_of_grace(status, self.now()).max(self.now().plus_millis(limits::MISSED_THRESHOLD_MS)),
+        })
+    }
+
+    /// Writes a run whose needs have changed. If the run was waiting for them and they are now met, it stops waiting.
+    fn store_needs(&mut self, status: &mut TaskStatus, old: &Run, mut run: Run) -> Result<(), StorageFault> {
+        let is_released = matches!(run.state, RunState::Pending(Needing { .. })) && !run.has_unmet_needs();
+        if is_released && !self.defer_if_overlapping(status, &mut run)? {
+            run.state = self.state_for_due_run(status, &run)?;
+        }
+        self.update_run(old, &run)
+    }
+
+    /// Whether a task has needs, and each of its live runs waits for them.
+    pub(crate) fn are_all_live_runs_needing(&self, task: TaskId, status: &TaskStatus) -> Result<bool, StorageFault> {
+        let is_needing = |run: &Run| matches!(run.state, RunState::Pending(Needing { .. }));
+        Ok(!status.policy.needs.is_empty() && self.read_runs(task, &status.live)?.iter().all(is_needing))
+    }
+
+    fn read_runs(&self, task: TaskId, numbers: &[u64]) -> Result<Vec<Run>, StorageFault> {
+        let runs = numbers.iter().map(|number| self.find_run(RunId::new(task, *number)));
+        runs.filter_map(Result::transpose).collect()
+    }
+
+    /// Returns the runs of a task that have unmet needs. Deferred ones come first: the end of a live one would change them.
+    fn read_waiting_runs(&self, task: TaskId, status: &TaskStatus) -> Result<Vec<RunId>, StorageFault> {
+        let runs = self.read_runs(task, &[&status.deferred[..], &status.live].concat())?;
+        Ok(runs.iter().filter(|run| run.has_unmet_needs()).map(|run| run.id).collect())
+    }
+
+    /// Whether a run has waited for its needs as long as it may.
+    pub(crate) fn is_wait_for_needs_over(&self, run: &Run) -> bool {
+        let until = match run.state {
+            RunState::Pending(Needing { until }) => Some(until),
+            _ => deadline(run).filter(|_| run.has_unmet_needs()),
+        };
+        until.is_some_and(|until| until <= self.now())
+    }
+
+    /// Fails a run whose needs were not met in time.
+    pub(crate) fn end_wait_for_needs(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        let states = read_need_states(&self.staged, run, status)?;
+        let unmet = states.iter().filter(|state| !state.is_met()).map(NeedState::summary).collect();
+        self.fail_run(status, run, RunReason::NeedsUnmet(unmet))
+    }
+
+    /// Ends the waits that are over, before the occurrences `times` are judged for overlap. Catch-up runs end no waits.
+    pub(crate) fn end_waits_before_firing(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        times: &[Timestamp],
+    ) -> Result<(), HandlerError> {
+        let Some(newest) = times.last().filter(|_| !status.policy.needs.is_empty()) else {
+            return Ok(());
+        };
+        let is_on_time = self.meta.backlog_start_or_now(self.now()).millis_since(*newest) < limits::MISSED_THRESHOLD_MS;
+        for id in self.read_waiting_runs(task, status)? {
+            let run = self.run(id)?;
+            if is_on_time && run.waits_until_next_occurrence() || self.is_wait_for_needs_over(&run) {
+                self.end_wait_for_needs(status, &run)?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Applies a new definition to the task's runs that wait for their needs.
+    pub(crate) fn update_needs_of_runs(&mut self, task: TaskId, status: &mut TaskStatus) -> Result<(), HandlerError> {
+        for id in self.read_waiting_runs(task, status)? {
+            let old = self.run(id)?;
+            let mut run = old.clone();
+            run.needs = self.new_needs(status, &run.origin)?;
+            if let RunState::Pending(Needing { .. }) = run.state {
+                let until = self.end_of_wait_for_needs(status, &run);
+                run.state = RunState::Pending(Needing { until });
+            }
+            self.store_needs(status, &old, run)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the new name of a task into the definitions of the tasks that need it.
+    pub(crate) fn rename_in_needs(&mut self, old: &TaskSpec, new: &TaskSpec) -> Result<(), HandlerError> {
+        let names = old.name.as_ref().zip(new.name.as_ref());
+        let Some((from, to)) = names.filter(|(from, to)| from != to) else {
+            return Ok(());
+        };
+        for id in needing_tasks(&self.staged, &old.namespace, from)? {
+            let (mut task, old) = (self.task(id)?, self.status(id)?);
+            let mut status = old.clone();
+            // An update that was derived from the old definition must not bring the old name back.
+            status.generation += 1;
+            status.policy.needs.iter_mut().filter(|name| *name == from).for_each(|name| name.clone_from(to));
+            task.spec.policy.set("needs", &status.policy.needs.join(","))?;
+            self.put(&Key::Task(id), &task);
+            self.update_status(id, &old, &status)?;
+        }
+        Ok(())
+    }
+
+    /// Whether retention must keep a run, because a run that waits needs it, or is not paired yet and may need it.
+    pub(crate) fn is_awaited(&self, status: &TaskStatus, run: &Run) -> Result<bool, StorageFault> {
+        for at in [Timestamp::MIN, run.scheduled_at].into_iter().filter(|_| status.is_needed) {
+            if !keys::Need::with(run.id.task).with(at).scan(&self.staged, 1)?.is_empty() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+}

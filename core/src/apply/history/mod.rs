@@ -1,0 +1,53 @@
+//! `DeleteHistory`: deletes ended runs and ledger lines, in bounded steps. Also allowed while the scheduler is shut down, because it only
+//! affects the past.
+
+pub(crate) mod outcomes;
+pub(crate) mod retain;
+pub(crate) mod revisions;
+
+use super::ctx::{ApplyContext, HandlerError};
+use crate::command::Reply;
+use crate::history::ledger::LedgerLine;
+use crate::ids::{RunId, TaskRef};
+use crate::limits;
+use crate::tables::{Table, keys};
+use crate::time::Timestamp;
+
+pub(crate) fn delete(
+    ctx: &mut ApplyContext<'_>,
+    task: &TaskRef,
+    numbers: &[u64],
+    lines_before: Option<Timestamp>,
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
+    let old = ctx.status(id)?;
+    let mut status = old.clone();
+    let mut runs = 0;
+    for number in numbers.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        let run = ctx.find_run(RunId::new(id, *number))?;
+        // The run may have been retried since the caller read it. Children go with their parent.
+        if let Some(run) = run.filter(|run| run.state.is_terminal() && run.child.is_none()) {
+            ctx.delete_run(&mut status, &run)?;
+            runs += 1;
+            if status.is_needed {
+                // Runs that need this occurrence now depend on an earlier run of it, if there is one.
+                ctx.wake_releaser(id, run.scheduled_at);
+            }
+        }
+    }
+    let mut lines = 0;
+    if let Some(before) = lines_before {
+        // An earlier definition can contain a secret that was entered by mistake.
+        ctx.delete_revisions(id, &ctx.task(id)?, before)?;
+        for (key, line) in
+            keys::Ledger::with(id).records::<LedgerLine>(&ctx.staged, limits::LEDGER_LINES_MAX as usize)?
+        {
+            if line.at < before {
+                ctx.staged.delete(Table::Ledger, key);
+                lines += 1;
+            }
+        }
+    }
+    ctx.update_status(id, &old, &status)?;
+    Ok(Reply::History { runs, lines })
+}

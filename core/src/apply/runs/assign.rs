@@ -1,0 +1,160 @@
+//! `Assign` and `Grant`: assigns runs to sessions, and grants the start of attempts.
+
+use super::begin_attempt;
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::workers::worker::update_reporting_session;
+use crate::command::{AssignItem, LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{AttemptToken, RunId, SessionId};
+use crate::plan::WorkerRequirements;
+use crate::run::RunState;
+use crate::run::WaitReason::Blocked;
+use crate::run::queue::Isolation;
+use crate::run::reason::RunReason;
+use crate::tables::Key;
+use crate::task::DeliveryGuarantee;
+use crate::workers::lease;
+use crate::workers::session::{JournalPosition, Session};
+use crate::{hash, limits};
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
+
+/// Assigns runs to sessions. The state may have changed since the plan, so each item is checked again; a rejected item changes nothing.
+pub(crate) fn assign(ctx: &mut ApplyContext<'_>, items: &[AssignItem]) -> Result<Reply, HandlerError> {
+    ctx.reject_if_shut_down()?;
+    let mut sessions: BTreeMap<SessionId, Option<Session>> = BTreeMap::new();
+    let mut tokens = Vec::with_capacity(items.len());
+    for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        if ctx.is_command_change_limit_reached() {
+            tokens.push(None);
+            continue;
+        }
+        let session = match sessions.entry(item.session) {
+            Entry::Occupied(known) => known.into_mut(),
+            Entry::Vacant(place) => {
+                let session: Option<Session> = ctx.get(&Key::Session(item.session))?;
+                let session = match session.filter(|session| !session.closing) {
+                    Some(session) if may_get_runs(ctx, &session)? => Some(session),
+                    _ => None,
+                };
+                place.insert(session)
+            }
+        };
+        tokens.push(match session {
+            Some(session) => assign_one(ctx, *item, session)?,
+            None => None,
+        });
+    }
+    Ok(Reply::Assigned(tokens))
+}
+
+/// Assigns the run of the task that the previous command of this entry has created. A repeated or rejected `Submit` creates none.
+pub(crate) fn assign_run_of_submitted_task(
+    ctx: &mut ApplyContext<'_>,
+    session: SessionId,
+) -> Result<Reply, HandlerError> {
+    let Some(task) = ctx.submitted else {
+        return Ok(Reply::Assigned(vec![None]));
+    };
+    let run = RunId::new(task, 1);
+    assign(ctx, &[AssignItem::new(run, session)])
+}
+
+/// Whether a worker may get new runs: it is not drained, and its token is valid.
+fn may_get_runs(ctx: &mut ApplyContext<'_>, session: &Session) -> Result<bool, StorageFault> {
+    if crate::apply::workers::worker::is_drained(ctx, &session.worker)? {
+        return Ok(false);
+    }
+    match ctx.load_access(session.principal) {
+        Ok(_) => Ok(true),
+        Err(HandlerError::Reject(_)) => Ok(false),
+        Err(HandlerError::Fault(fault)) => Err(fault),
+    }
+}
+
+fn assign_one(
+    ctx: &mut ApplyContext<'_>,
+    item: AssignItem,
+    session: &Session,
+) -> Result<Option<AttemptToken>, HandlerError> {
+    let Some(old) = ctx.find_run(item.run)?.filter(|run| run.state.is_ready() && !run.is_parent()) else {
+        return Ok(None);
+    };
+    if !WorkerRequirements::from_run(&old).allows_session(session) {
+        return Ok(None);
+    }
+    let status = ctx.status(item.run.task)?;
+    if item.prefetch && !old.may_be_prefetched(&status) {
+        return Ok(None);
+    }
+    if let Some(expires) = status.bounds.expires.filter(|at| *at < ctx.now())
+        && old.origin.is_scheduled()
+        && !old.has_started()
+        && old.tries_before.is_none()
+    {
+        ctx.change_status(item.run.task, |ctx, status| ctx.fail_run(status, &old, RunReason::Expired(expires)))?;
+        return Ok(None);
+    }
+    let mut new = old.clone();
+    new.has_left_group = false;
+    if old.has_left_group && ctx.state_for_due_run(&status, &old)? == RunState::Pending(Blocked)
+        || ctx.exceeds_rate(&old, 0)?
+    {
+        new.state = RunState::Pending(Blocked);
+        ctx.update_run(&old, &new)?;
+        return Ok(None);
+    }
+    ctx.count_start(&old)?;
+    let (token, holder) = (ctx.new_attempt_token(), item.session);
+    let lease_ms = match old.isolation() {
+        Some(Isolation::Alone) => status.lease_ms().max(lease::LONE_RUN_LEASE_MS_MIN),
+        _ => status.lease_ms(),
+    };
+    new.state = if lease::needs_grant(status.policy.delivery == Some(DeliveryGuarantee::AtMostOnce), lease_ms) {
+        RunState::Assigned { token, session: holder }
+    } else {
+        RunState::Running { token, session: holder }
+    };
+    new.reason = RunReason::None;
+    // Children are not counted, because the start of their parent was counted already.
+    let is_first_start = old.attempts_count == 0 && old.child.is_none();
+    begin_attempt(&mut new, token, session, &status.policy, lease_ms, item.prefetch, ctx.now());
+    ctx.update_run(&old, &new)?;
+    ctx.emit_effect(LeaderHint::StartAttempt {
+        run: item.run,
+        token,
+        session: holder,
+        namespace: hash::identity_hash(old.namespace.as_bytes()),
+    });
+    if is_first_start {
+        ctx.record_first_start(&status, &old);
+    }
+    Ok(Some(token))
+}
+
+/// Lets an attempt start. From now on it may run, and has its own lease. Repeated requests get the same reply.
+///
+/// The worker records the start in its journal before it asks, and sends the journal's position. If the journal is shorter later on, it has
+/// lost this record.
+pub(crate) fn grant(
+    ctx: &mut ApplyContext<'_>,
+    id: RunId,
+    token: AttemptToken,
+    holder: SessionId,
+    position: Option<JournalPosition>,
+) -> Result<Reply, HandlerError> {
+    let old = ctx.run(id)?;
+    if old.state.current_attempt_and_session() != Some((token, holder)) || old.stopping.is_some() {
+        return Err(Rejection::StaleAttempt { run: id, token }.into());
+    }
+    if update_reporting_session(ctx, holder, position)?.closing {
+        return Err(Rejection::NoSession { session: holder }.into());
+    }
+    let mut new = old.clone();
+    new.state = RunState::Running { token, session: holder };
+    if let (Some(attempt), Some(position)) = (new.attempts.last_mut(), position) {
+        attempt.journal_length = position.length;
+    }
+    ctx.update_run(&old, &new)?;
+    Ok(Reply::Done)
+}

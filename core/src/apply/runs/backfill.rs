@@ -1,0 +1,90 @@
+//! `Backfill`: creates runs for past occurrences, which the leader computed from the given generation.
+
+use super::{InitialRunState, NewRun};
+use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::command::{CommandWithOrigin, Reply};
+use crate::error::Rejection;
+use crate::history::outcomes::outcome_at;
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::limits;
+use crate::run::RunOrigin;
+use crate::task::{OccurrenceOutcome, ScheduleKind, TaskState, TaskStatus};
+use crate::time::Timestamp;
+use std::collections::BTreeSet;
+
+pub(crate) fn backfill(
+    ctx: &mut ApplyContext<'_>,
+    item: &CommandWithOrigin,
+    task: &TaskRef,
+    generation: u64,
+    times: &[Timestamp],
+    at_once: bool,
+    repeat: bool,
+) -> Result<Reply, HandlerError> {
+    ctx.reject_if_shut_down()?;
+    let id = ctx.resolve_task_ref(task)?;
+    let old = ctx.status(id)?;
+    if matches!(old.state, TaskState::Terminated | TaskState::Spooled) || old.kind != ScheduleKind::Periodic {
+        let expected = "only a recurring task that was not dequeued can be backfilled";
+        return Err(wrong_task_state(id, &old, expected).into());
+    }
+    require_generation(id, &old, generation)?;
+    let asked = times.len();
+    let times = match repeat {
+        true => times.to_vec(),
+        false => open_occurrences(ctx, id, &old, times)?,
+    };
+    let alive = old.live.len() + old.deferred.len();
+    if alive + times.len() > limits::LIVE_RUNS_MAX {
+        let what = format!(
+            "task {id} would have {} unfinished runs, more than {}; backfill a shorter range",
+            alive + times.len(),
+            limits::LIVE_RUNS_MAX
+        );
+        return Err(Rejection::overloaded(what, 1000).into());
+    }
+    let mut status = old.clone();
+    let mut created = Vec::with_capacity(times.len());
+    for at in &times {
+        let place = if at_once || status.can_start_sequential_run() {
+            InitialRunState::Ready
+        } else {
+            InitialRunState::Deferred
+        };
+        let new = NewRun {
+            origin: RunOrigin::Backfill(item.request.clone()),
+            scheduled_at: *at,
+            params: Vec::new(),
+            inputs: Vec::new(),
+        };
+        created.push((ctx.create_run(id, &mut status, new, place)?, *at));
+    }
+    if at_once {
+        status.turn = old.turn;
+    }
+    ctx.update_task_state(&mut status, None);
+    ctx.update_status(id, &old, &status)?;
+    Ok(Reply::Backfilled { runs: created, left_out: (asked - times.len()) as u64 })
+}
+
+/// Returns the occurrences that have not finished and have no unfinished run. A LOST run is unfinished: it may still run.
+fn open_occurrences(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+    times: &[Timestamp],
+) -> Result<Vec<Timestamp>, HandlerError> {
+    let mut open: BTreeSet<Timestamp> = times.iter().copied().collect();
+    for number in status.live.iter().chain(&status.deferred).chain(&status.lost) {
+        let run = ctx.run(RunId::new(id, *number))?;
+        if run.has_occurrence() {
+            open.remove(&run.scheduled_at);
+        }
+    }
+    for at in times {
+        if outcome_at(&ctx.staged, id, *at)? == Some(OccurrenceOutcome::Finished) {
+            open.remove(at);
+        }
+    }
+    Ok(open.into_iter().collect())
+}

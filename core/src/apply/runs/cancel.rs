@@ -1,0 +1,42 @@
+//! `Cancel` and `CancelAll`: end runs that have not ended yet.
+
+use crate::apply::ctx::{ApplyContext, HandlerError, wrong_run_state};
+use crate::command::Reply;
+use crate::ids::{RunId, TaskRef};
+use crate::run::reason::StopReason;
+
+pub(crate) fn cancel(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
+    let run = ctx.run(id)?;
+    if run.state.is_terminal() {
+        return Err(wrong_run_state(&run, "it has already ended").into());
+    }
+    ctx.change_status(id.task, |ctx, status| ctx.stop_run(status, &run, StopReason::Cancelled))?;
+    Ok(Reply::Run { run: Some(id), task: id.task })
+}
+
+pub(crate) fn cancel_all(
+    ctx: &mut ApplyContext<'_>,
+    task: &TaskRef,
+    only_backfills: bool,
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
+    let old = ctx.status(id)?;
+    // Deferred runs come first: the end of a live one would start them.
+    let numbers = old.deferred.iter().chain(&old.live).chain(&old.lost);
+    let mut runs = Vec::new();
+    let mut status = old.clone();
+    for number in numbers {
+        let run = ctx.run(RunId::new(id, *number))?;
+        if only_backfills && !run.origin.is_backfill() {
+            continue;
+        }
+        runs.push(run.id);
+        if !run.state.is_terminal() {
+            ctx.stop_run(&mut status, &run, StopReason::Cancelled)?;
+        }
+    }
+    ctx.update_status(id, &old, &status)?;
+    runs.sort_unstable();
+    runs.dedup();
+    Ok(Reply::Runs(runs))
+}

@@ -1,0 +1,80 @@
+//! `Due`: makes runs ready after a delay or a rate, stops runs that have not finished in time, and ends children that have waited for their
+//! worker.
+
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::command::Reply;
+use crate::ids::RunId;
+use crate::limits;
+use crate::run::WaitReason::{Absent, Blocked, Delayed, Needing};
+use crate::run::reason::StopReason;
+use crate::run::{Run, RunState};
+use crate::time::Timestamp;
+
+/// Returns the next time at which `Due` must process an unfinished run: the end of its wait, or its deadline.
+pub(crate) fn due_at(run: &Run) -> Option<Timestamp> {
+    let of_state = match run.state {
+        RunState::Pending(Delayed { until } | Absent { until } | Needing { until }) => Some(until),
+        RunState::Pending(Blocked) => run.rate_timer,
+        RunState::Lost { .. } => run.child.as_ref().and_then(|child| child.lost_until),
+        _ => None,
+    };
+    of_state.into_iter().chain(deadline(run)).min()
+}
+
+/// Returns when a run is stopped unless it has finished. A run that an operator backfills or retries begins after its time, and has no
+/// deadline.
+pub(crate) fn deadline(run: &Run) -> Option<Timestamp> {
+    let cannot_be_stopped = run.stopping.is_some() || run.state.is_terminal() || run.state.is_lost();
+    if cannot_be_stopped || run.tries_before.is_some() || run.origin.is_backfill() {
+        return None;
+    }
+    let within = i64::try_from(run.policy.finish_within_ms?).unwrap_or(i64::MAX);
+    Some(run.scheduled_at.plus_millis(within))
+}
+
+pub(crate) fn process_due_runs(ctx: &mut ApplyContext<'_>, runs: &[RunId]) -> Result<Reply, HandlerError> {
+    let (mut count, mut more) = (0, false);
+    for id in runs.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        if ctx.is_command_change_limit_reached() {
+            more = true;
+            break;
+        }
+        if let Some(run) = ctx.find_run(*id)? {
+            count += u64::from(process_due_run(ctx, &run)?);
+        }
+    }
+    Ok(Reply::Count { count, more })
+}
+
+/// Ends the wait of a run, or stops it at its deadline. Returns whether the time for that had come.
+fn process_due_run(ctx: &mut ApplyContext<'_>, run: &Run) -> Result<bool, HandlerError> {
+    let (task, now) = (run.id.task, ctx.now());
+    let is_due = due_at(run).is_some_and(|at| at <= now);
+    match run.state {
+        _ if ctx.is_wait_for_needs_over(run) => {
+            ctx.change_status(task, |ctx, status| ctx.end_wait_for_needs(status, run))?
+        }
+        _ if deadline(run).is_some_and(|deadline| deadline <= now) => {
+            let reason = StopReason::Deadline(run.policy.finish_within_ms.unwrap_or(0));
+            ctx.change_status(task, |ctx, status| ctx.stop_run(status, run, reason))?;
+        }
+        RunState::Lost { .. } if is_due => {
+            ctx.change_status(task, |ctx, status| ctx.stop_run(status, run, StopReason::NeverReported))?
+        }
+        RunState::Pending(Absent { .. }) if is_due => {
+            ctx.change_status(task, |ctx, status| ctx.end_wait_for_worker(status, run))?
+        }
+        RunState::Pending(Blocked) if run.rate_timer.is_some() => ctx.end_rate_timer(run)?,
+        RunState::Pending(Delayed { .. }) if is_due || run.is_delayed_before_clock_reset(now) => {
+            let old = ctx.status(task)?;
+            let mut status = old.clone();
+            ctx.end_delay(&mut status, run)?;
+            // Most delays end without a change of the task, which saves a write.
+            if status != old {
+                ctx.update_status(task, &old, &status)?;
+            }
+        }
+        _ => return Ok(false),
+    }
+    Ok(true)
+}

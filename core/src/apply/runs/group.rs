@@ -1,0 +1,178 @@
+//! Group capacity: a run becomes ready only if its group has capacity, and is blocked in the group's own order otherwise.
+//!
+//! A run uses capacity from when it becomes ready, not from its assignment, so that every run in the ready list may start. The exception
+//! is a run that no worker can take: it leaves the group, and needs capacity again when a worker is found.
+
+use crate::apply::ctx::ApplyContext;
+use crate::apply::workers::worker::is_drained;
+use crate::error::StorageFault;
+use crate::limits;
+use crate::plan::WorkerRequirements;
+use crate::run::WaitReason::{Absent, Blocked, Needing, Paused, Ready, Successor};
+use crate::run::{Run, RunState};
+use crate::tables::{GroupCapacity, Key, Table, View, decode_record, decode_run, keys};
+use crate::task::TaskStatus;
+use crate::time::Timestamp;
+use crate::workers::session::Session;
+use std::collections::BTreeSet;
+
+impl ApplyContext<'_> {
+    /// Returns the new state of a run that is due and that no other run of its task holds up. The run waits for the first of these that
+    /// applies: its needs, its predecessor, a pause, its own worker, its group. The group comes last, so that a run that cannot start
+    /// takes no capacity from others.
+    pub(crate) fn state_for_due_run(&self, status: &TaskStatus, run: &Run) -> Result<RunState, StorageFault> {
+        if run.has_unmet_needs() {
+            let until = self.end_of_wait_for_needs(status, run);
+            return Ok(RunState::Pending(Needing { until }));
+        }
+        if self.has_predecessor(run.id.task, status)? {
+            return Ok(RunState::Pending(Successor));
+        }
+        if status.pause.is_some() {
+            return Ok(RunState::Pending(Paused));
+        }
+        if let Some(until) = self.end_of_wait_for_worker(status, run)? {
+            return Ok(RunState::Pending(Absent { until }));
+        }
+        let Some(group) = &run.policy.group else {
+            return Ok(RunState::Pending(Ready));
+        };
+        let capacity = self.group_capacity(&run.namespace, &group.name)?;
+        // Blocked runs come first. `unblock_runs` lets a run without a worker leave the group.
+        let is_full = capacity.blocked > 0 || capacity.taken >= u64::from(group.limit);
+        if is_full || self.exceeds_rate(run, capacity.reserved)? || self.lacks_worker(run)? {
+            return Ok(RunState::Pending(Blocked));
+        }
+        Ok(RunState::Pending(Ready))
+    }
+
+    /// Writes a due run with the state that [`Self::state_for_due_run`] gives it.
+    pub(crate) fn advance_due_run(&mut self, status: &TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        let state = self.state_for_due_run(status, run)?;
+        self.update_run(run, &Run { state, ..run.clone() })
+    }
+
+    /// Whether a run of a group needs labels or a queue that no available worker has.
+    pub(crate) fn lacks_worker(&self, run: &Run) -> Result<bool, StorageFault> {
+        if !run.is_selective_in_group() {
+            return Ok(false);
+        }
+        let demands = WorkerRequirements::from_run(run);
+        let sessions = keys::Session::prefix().scan(&self.staged, limits::GROUP_WORKER_SEARCH_MAX)?;
+        for (key, value) in &sessions {
+            let session: Session = decode_record(Table::Sessions, key, value)?;
+            if !session.closing && demands.allows_session(&session) && !is_drained(self, &session.worker)? {
+                return Ok(false);
+            }
+        }
+        Ok(sessions.len() < limits::GROUP_WORKER_SEARCH_MAX)
+    }
+
+    /// Frees the capacity of the ready runs that have no suitable worker any more, after this worker has left or was drained.
+    pub(crate) fn free_capacity_of_worker(&mut self, session: &Session) -> Result<(), StorageFault> {
+        // Saves a search for each further run with the same demands.
+        let mut served = BTreeSet::new();
+        for id in self.scan_run_ids(keys::Selective::all())? {
+            let old = self.listed_run(id)?;
+            let class = old.worker_requirements_key();
+            if served.contains(&class) || !WorkerRequirements::from_run(&old).allows_session(session) {
+                continue;
+            }
+            let mut new = old.clone();
+            new.has_left_group = self.lacks_worker(&old)?;
+            if new.has_left_group {
+                self.update_run(&old, &new)?;
+            } else {
+                served.insert(class);
+            }
+        }
+        Ok(())
+    }
+
+    fn group_capacity(&self, namespace: &str, group: &str) -> Result<GroupCapacity, StorageFault> {
+        Ok(self.get(&Key::Group(namespace, group))?.unwrap_or_default())
+    }
+
+    /// Updates the group's counters after a change of a run, and gives freed capacity to blocked runs.
+    pub(crate) fn update_group(&mut self, old: Option<&Run>, new: Option<&Run>) -> Result<(), StorageFault> {
+        // A retried child gets the task's present policy `parallel`, so it can enter or leave a group.
+        if let (Some(old), Some(new)) = (old, new)
+            && old.policy.group != new.policy.group
+        {
+            self.update_group(Some(old), None)?;
+            return self.update_group(None, Some(new));
+        }
+        let Some((run, group)) = new.or(old).and_then(|run| Some((run, run.policy.group.as_ref()?))) else {
+            return Ok(());
+        };
+        let takes = |run: Option<&Run>| u64::from(run.is_some_and(Run::uses_capacity));
+        let waits = |run: Option<&Run>| u64::from(run.is_some_and(|run| run.state == RunState::Pending(Blocked)));
+        let reserves = |run: Option<&Run>| u64::from(run.is_some_and(Run::reserves_start));
+        let after = (takes(new), waits(new), reserves(new));
+        let previous = (takes(old), waits(old), reserves(old));
+        if after == previous {
+            return Ok(());
+        }
+        let before = self.group_capacity(&run.namespace, &group.name)?;
+        let capacity = GroupCapacity {
+            taken: before.taken + after.0 - previous.0,
+            blocked: before.blocked + after.1 - previous.1,
+            reserved: before.reserved + after.2 - previous.2,
+        };
+        self.put_or_delete(&Key::Group(&run.namespace, &group.name), &capacity);
+        // A blocked run that leaves may have held up one with a higher limit.
+        let has_shrunk = capacity.blocked < before.blocked && new.is_none_or(|run| !run.state.is_ready());
+        // A newly blocked run may sort first, and have a higher limit than the others. A group's first blocked run needs a rate timer.
+        let may_fit = capacity.blocked > before.blocked
+            && capacity.taken < u64::from(group.limit)
+            && (before.blocked == 0 || !self.exceeds_rate(run, capacity.reserved)?);
+        let has_freed = capacity.taken < before.taken || capacity.reserved < before.reserved;
+        if capacity.blocked > 0 && (has_shrunk || may_fit || has_freed) {
+            self.unblock_runs(&run.namespace, &group.name)?;
+        }
+        Ok(())
+    }
+
+    /// Ends the timer of a blocked run, and looks at its group again.
+    pub(crate) fn end_rate_timer(&mut self, old: &Run) -> Result<(), StorageFault> {
+        self.set_rate_timer(old, None)?;
+        let group = old.policy.group.as_ref();
+        group.map_or(Ok(()), |group| self.unblock_runs(&old.namespace, &group.name))
+    }
+
+    fn set_rate_timer(&mut self, old: &Run, rate_timer: Option<Timestamp>) -> Result<(), StorageFault> {
+        if old.rate_timer == rate_timer {
+            return Ok(());
+        }
+        self.update_run(old, &Run { rate_timer, ..old.clone() })
+    }
+
+    /// Makes blocked runs ready, in order, while the capacity and the rate of the group allow it.
+    fn unblock_runs(&mut self, namespace: &str, group: &str) -> Result<(), StorageFault> {
+        let (mut from, to) = keys::Blocked::with(namespace).with(group).all();
+        for left in (0..limits::UNBLOCKED_RUNS_MAX).rev() {
+            let Some((key, _)) = self.staged.scan(Table::Groups, &from, &to, 1)?.pop() else {
+                break;
+            };
+            let id = decode_run(&key).ok_or_else(|| Table::Groups.invalid_key())?;
+            let old = self.listed_run(id)?;
+            let limit = old.policy.group.as_ref().map_or(0, |group| u64::from(group.limit));
+            let capacity = self.group_capacity(namespace, group)?;
+            if capacity.taken >= limit {
+                break;
+            }
+            let next_start = self.next_start(&old, capacity.reserved)?;
+            if next_start.is_none_or(|at| at > self.now()) {
+                return self.set_rate_timer(&old, next_start);
+            }
+            from = key;
+            let mut new = old.clone();
+            new.rate_timer = None;
+            // The last run of this step takes capacity even without a worker, so that its end unblocks the remaining runs.
+            new.state = RunState::Pending(Ready);
+            new.has_left_group = left > 0 && self.lacks_worker(&old)?;
+            self.update_run(&old, &new)?;
+        }
+        Ok(())
+    }
+}

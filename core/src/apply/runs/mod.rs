@@ -1,0 +1,435 @@
+//! The life cycle of a run within its task.
+
+pub(crate) mod assign;
+pub(crate) mod backfill;
+pub(crate) mod cancel;
+pub(crate) mod children;
+pub(crate) mod complete;
+pub(crate) mod due;
+pub(crate) mod group;
+pub(crate) mod overlap;
+pub(crate) mod queue;
+pub(crate) mod rate;
+pub(crate) mod resolve;
+pub(crate) mod retry;
+pub(crate) mod trigger;
+
+use super::ctx::{ApplyContext, HandlerError};
+use super::index::run_outcome;
+use crate::command::LeaderHint;
+use crate::error::{Rejection, StorageFault};
+use crate::history::ledger::{CalendarSkippedRange, LedgerLine, LedgerLineContent, MissedRange};
+use crate::ids::{AttemptToken, RunId, TaskId};
+use crate::limits;
+use crate::run::WaitReason::{Deferred, Delayed};
+use crate::run::reason::{NoRunReason, RunReason, StopReason};
+use crate::run::{Attempt, AttemptEnd, Run, RunOrigin, RunOutcome, RunState};
+use crate::tables::{Key, Table, View, keys};
+use crate::task::{
+    DeliveryGuarantee, ExecutionLocation, NextRun, OccurrenceOutcome, OverlapPolicy, Policy, RetentionCursor,
+    ScheduleKind, Task, TaskState, TaskStatus, with_param_defaults,
+};
+use crate::time::Timestamp;
+use crate::workers::session::Session;
+
+/// Properties of a new run.
+pub(crate) struct NewRun {
+    pub(crate) origin: RunOrigin,
+    pub(crate) scheduled_at: Timestamp,
+    pub(crate) params: Vec<(String, String)>,
+    pub(crate) inputs: Vec<(String, Vec<u8>)>,
+}
+
+/// Initial state of a new run.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum InitialRunState {
+    Ready,
+    Deferred,
+}
+
+impl ApplyContext<'_> {
+    /// Creates the next run of a task. The caller writes `status`.
+    pub(crate) fn create_run(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        new: NewRun,
+        place: InitialRunState,
+    ) -> Result<RunId, StorageFault> {
+        status.runs_created += 1;
+        status.newest_run = status.runs_created;
+        let id = RunId::new(task, status.runs_created);
+        if new.origin.yields() {
+            status.yielding.push(id.number);
+        } else if !status.has_regular_live_run() {
+            status.held_up_at = (place == InitialRunState::Deferred).then(|| self.now());
+        }
+        let mut params = new.params;
+        if status.has_params
+            && let Some(stored) = self.get::<Task>(&Key::Task(task))?
+        {
+            params = with_param_defaults(&stored.spec.params, &params);
+        }
+        let mut run = Run {
+            params,
+            inputs: new.inputs,
+            state: RunState::Pending(Deferred),
+            by: self.by.clone(),
+            trace: self.trace,
+            needs: self.new_needs(status, &new.origin)?,
+            ..Run::new(id, status, new.origin, new.scheduled_at)
+        };
+        match place {
+            InitialRunState::Ready => self.release_run(status, &mut run)?,
+            InitialRunState::Deferred => status.deferred.push(id.number),
+        }
+        self.set_run(id, None, Some(&run))?;
+        self.close_missed_problem(status, &run)?;
+        Ok(id)
+    }
+
+    /// Releases a run for which its task has no more obstacles. It becomes ready or blocked, or is delayed to keep the minimum interval
+    /// between catch-up runs. The caller writes `status` and `run`.
+    pub(crate) fn release_run(&mut self, status: &mut TaskStatus, run: &mut Run) -> Result<(), StorageFault> {
+        status.add_live_run(run);
+        if run.origin == RunOrigin::CatchUp {
+            let every = status.policy.catch_up_every_ms;
+            let pace = i64::try_from(every).unwrap_or(i64::MAX);
+            let now = self.now();
+            let until = status.caught_up_at.map_or(now, |last| last.plus_millis(pace).max(now));
+            status.caught_up_at = Some(until);
+            if until > now {
+                run.state = RunState::Pending(Delayed { until });
+                run.reason = RunReason::CatchUpInterval(every);
+                return Ok(());
+            }
+        }
+        run.state = self.state_for_due_run(status, run)?;
+        Ok(())
+    }
+
+    /// Applies the overlap policy to a run that an operator starts or repeats. The run overtakes runs that wait for their needs.
+    pub(crate) fn manual_run_state(
+        &mut self,
+        id: TaskId,
+        status: &TaskStatus,
+        origin: &RunOrigin,
+    ) -> Result<InitialRunState, HandlerError> {
+        if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
+            let what = format!("task {id} has {} unfinished runs, which is the maximum", limits::LIVE_RUNS_MAX);
+            return Err(Rejection::overloaded(what, 1000).into());
+        }
+        if !origin.yields() && self.are_all_live_runs_needing(id, status)? {
+            return Ok(InitialRunState::Ready);
+        }
+        let busy = |expected: &str| Rejection::wrong_state(format!("task {id}"), "RUNNING", expected);
+        match status.policy.task_overlap() {
+            OverlapPolicy::Skip if !origin.yields() && status.count_unfinished_runs(origin) > 0 => {
+                Err(busy("its overlap policy is skip: wait for the run to end, or cancel it").into())
+            }
+            OverlapPolicy::QueueOne if !origin.yields() && status.regular_runs(&status.deferred).next().is_some() => {
+                Err(busy("its overlap policy is queue-one, and one run is already waiting").into())
+            }
+            _ => Ok(self.place_run(id, status, origin)?),
+        }
+    }
+
+    /// Counts the first start of a run, and pings the task's monitoring URL. A backfill never counts as late.
+    pub(crate) fn record_first_start(&mut self, status: &TaskStatus, run: &Run) {
+        let late_ms = self.now().millis_since(run.scheduled_at);
+        self.meta.minute.count_run_start(if run.origin.is_current() { late_ms } else { 0 });
+        if status.policy.heartbeat_url.is_some() && status.shows_health(run) {
+            self.emit_effect(LeaderHint::Heartbeat { run: run.id, ended: false });
+        }
+    }
+
+    /// Ends a run and updates its task: counters, retention, and the next deferred run. The caller writes `status`.
+    pub(crate) fn end_run(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+        mut new: Run,
+        state: RunState,
+        reason: RunReason,
+    ) -> Result<(), StorageFault> {
+        debug_assert!(state.is_terminal());
+        if state != RunState::Terminated {
+            for line in old.queue_line().into_iter().chain(old.group_line()) {
+                self.emit_effect(LeaderHint::LineAdvanced(line));
+            }
+        }
+        if old.child.is_some() {
+            self.end_child(status, Some(old), new, state, reason)?;
+            return self.settle_parent_of(status, old);
+        }
+        new.state = state;
+        new.stopping = None;
+        new.reason = reason;
+        new.ended_at = Some(self.now());
+        self.update_run(old, &new)?;
+        let now = self.now();
+        let shows_health = status.shows_health(old);
+        if shows_health {
+            status.recent.record_run_end(state, new.ran_ms, now);
+        }
+        if shows_health && state != RunState::Terminated {
+            self.record_health(status, &new)?;
+        }
+        self.meta.minute.count_run_end(state);
+        self.notify_of_end(status, &new)?;
+        if status.policy.heartbeat_url.is_some() && shows_health {
+            self.emit_effect(LeaderHint::Heartbeat { run: new.id, ended: true });
+        }
+        self.emit_effect(LeaderHint::RunClosed { run: new.id, state });
+        if status.is_needed && state == RunState::Finished {
+            self.wake_releaser(new.id.task, new.scheduled_at);
+        }
+        status.remove_live_run(new.id.number);
+        status.deferred.retain(|number| *number != new.id.number);
+        status.yielding.retain(|number| *number != new.id.number);
+        status.lost.retain(|number| *number != new.id.number);
+        self.record_run_outcome(status, &new)?;
+        status.update_current_runs(&new, now);
+        let (number, oldest) = (new.id.number, status.retention_cursor_mut(run_outcome(state)));
+        *oldest = Some(RetentionCursor { number, ended_at: now }.merge(*oldest));
+        match run_outcome(state) {
+            RunOutcome::Finished => {
+                status.finished += 1;
+                status.finished_kept += 1;
+            }
+            RunOutcome::Failed => {
+                status.failed += 1;
+                status.failed_kept += 1;
+            }
+        }
+        self.release_next_deferred_run(status, new.id.task)?;
+        self.update_task_state(status, Some(state));
+        // A backfill that is withdrawn leaves its occurrence as it was, so downstream tasks get no run for it.
+        let is_withdrawn = state == RunState::Terminated && new.origin.is_backfill() && !new.has_started();
+        if status.dependents > 0 && status.state != TaskState::Terminated && !is_withdrawn {
+            status.dependents = self.update_dependents_after_run(status.kind, &new)?;
+        }
+        self.prune_ended_runs(status, new.id)
+    }
+
+    /// Updates a task's state from its runs and schedule. `ended` is the final state of a run that has just ended.
+    pub(crate) fn update_task_state(&mut self, status: &mut TaskStatus, ended: Option<RunState>) {
+        if matches!(status.state, TaskState::Terminated | TaskState::Spooled) {
+            return;
+        }
+        status.state = match (status.is_busy(), status.next, status.kind) {
+            (true, ..) => TaskState::Running,
+            (false, NextRun::At(_) | NextRun::GaveUp { .. }, _) => TaskState::Queued,
+            (false, NextRun::Never, ScheduleKind::Manual) => TaskState::Queued,
+            (false, NextRun::Never, ScheduleKind::Chained) if !status.waits_for.is_empty() => TaskState::Queued,
+            (false, NextRun::Never, ScheduleKind::Periodic | ScheduleKind::Chained) => TaskState::Finished,
+            (false, NextRun::Never, ScheduleKind::OneShot) if !status.waits_for.is_empty() => TaskState::Queued,
+            (false, NextRun::Never, ScheduleKind::OneShot) => match ended {
+                Some(RunState::Finished) => TaskState::Finished,
+                None if status.state == TaskState::Finished => TaskState::Finished,
+                Some(_) | None => TaskState::Failed,
+            },
+        };
+        status.ended_at = if status.state.is_ended() { Some(status.ended_at.unwrap_or(self.meta.now)) } else { None };
+    }
+
+    /// Deletes the oldest ended runs beyond the task's limits: normally one per ended run. After a change of the limits there may be many,
+    /// of which each ended run deletes a part. The run that has just ended, the current runs and recently retried ones stay in addition.
+    fn prune_ended_runs(&mut self, status: &mut TaskStatus, ended: RunId) -> Result<(), StorageFault> {
+        let retention = status.policy.retention;
+        let retried_since = self.now().plus_millis(-limits::RETRIED_RUN_KEPT_MS);
+        for (outcome, kept, max) in [
+            (RunOutcome::Finished, status.finished_kept, retention.finished_max),
+            (RunOutcome::Failed, status.failed_kept, retention.failed_max),
+        ] {
+            // The newest run always stays, because `get` and `wait` read it.
+            let excess = kept.saturating_sub(max.max(1)).min(limits::PRUNED_RUNS_MAX) as usize;
+            let Some(oldest) = status.retention_cursor_mut(outcome).filter(|_| excess > 0) else {
+                continue;
+            };
+            // Usually the run at the cursor has this outcome and is the only one to delete, which saves a scan.
+            let is_listed =
+                |run: &Run| run.child.is_none() && run.state.is_terminal() && run_outcome(run.state) == outcome;
+            let runs: Vec<Run> = match self.find_run(RunId::new(ended.task, oldest.number))? {
+                Some(run) if excess == 1 && is_listed(&run) => vec![run],
+                _ => {
+                    let numbers = self.ended_run_numbers(ended.task, outcome, oldest.number, excess)?;
+                    let read = |number| self.listed_run(RunId::new(ended.task, number));
+                    numbers.into_iter().map(read).collect::<Result<_, _>>()?
+                }
+            };
+            let mut number = runs.last().map_or(oldest.number, |run| run.id.number + 1);
+            for run in &runs {
+                let is_current = status.current.iter().flatten().any(|current| current.number == run.id.number);
+                let is_retried = run.tries_before.is_some() && run.ended_at > Some(retried_since);
+                if run.id == ended || is_current || is_retried || self.is_awaited(status, run)? {
+                    number = number.min(run.id.number);
+                } else {
+                    self.delete_run(status, run)?;
+                }
+            }
+            *status.retention_cursor_mut(outcome) = Some(RetentionCursor { number, ..oldest });
+        }
+        Ok(())
+    }
+
+    /// Returns the numbers of a task's ended runs with one outcome, from `first` on.
+    pub(crate) fn ended_run_numbers(
+        &self,
+        task: TaskId,
+        outcome: RunOutcome,
+        first: u64,
+        limit: usize,
+    ) -> Result<Vec<u64>, StorageFault> {
+        let (from, to) = keys::EndedOfTask::with(task).with(outcome).starting_at(first);
+        let keys = self.staged.scan(Table::Ended, &from, &to, limit)?;
+        keys.iter().map(|(key, _)| keys::EndedOfTask::parts(key).map(|(.., number)| number)).collect()
+    }
+
+    /// Deletes the record of an ended run, with its children. The caller writes `status`.
+    pub(crate) fn delete_run(&mut self, status: &mut TaskStatus, run: &Run) -> Result<(), StorageFault> {
+        self.set_run(run.id, Some(run), None)?;
+        self.delete_children(run);
+        match run_outcome(run.state) {
+            RunOutcome::Finished => status.finished_kept = status.finished_kept.saturating_sub(1),
+            RunOutcome::Failed => status.failed_kept = status.failed_kept.saturating_sub(1),
+        }
+        Ok(())
+    }
+
+    /// Fails a run that no worker holds. The caller writes `status`.
+    pub(crate) fn fail_run(
+        &mut self,
+        status: &mut TaskStatus,
+        run: &Run,
+        reason: RunReason,
+    ) -> Result<(), StorageFault> {
+        self.end_run(status, run, run.clone(), RunState::Failed, reason)
+    }
+
+    /// Stops a run: at once if it waits or is lost, and otherwise through its worker or its children. The caller writes `status`.
+    pub(crate) fn stop_run(
+        &mut self,
+        status: &mut TaskStatus,
+        old: &Run,
+        stop: StopReason,
+    ) -> Result<(), StorageFault> {
+        let reason = RunReason::Stopped(stop);
+        let attempt = old.state.current_attempt_and_session();
+        if attempt.is_none() && old.state != RunState::Expanded {
+            return self.end_run(status, old, old.clone(), stop.end_state(), reason);
+        }
+        if old.stopping.is_none() {
+            self.update_run(old, &Run { stopping: Some(stop), reason, ..old.clone() })?;
+        }
+        let Some((token, session)) = attempt else {
+            return self.stop_parent(status, old, stop);
+        };
+        self.emit_effect(LeaderHint::Kill { run: old.id, token, session });
+        Ok(())
+    }
+
+    /// Records occurrences that were missed for the same reason. The caller writes `status`.
+    pub(crate) fn record_missed_occurrences(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        range: &MissedRange,
+    ) -> Result<(), StorageFault> {
+        status.last_scheduled = status.last_scheduled.max(Some(range.last));
+        status.occurrences += range.count;
+        status.recent.missed_at = Some(self.now());
+        self.append_ledger_line(task, status, LedgerLineContent::Missed(range.clone()));
+        self.record_outcome_without_run(task, status, (range.first, range.last, range.count), OccurrenceOutcome::Missed)
+    }
+
+    /// Records occurrences that a calendar closes. Extends the newest ledger line if they directly follow its occurrences. The caller
+    /// writes `status`.
+    pub(crate) fn record_calendar_skipped_occurrences(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        range: &CalendarSkippedRange,
+    ) -> Result<(), StorageFault> {
+        let newest = match status.ledger_lines.checked_sub(1) {
+            Some(number) => self.get::<LedgerLine>(&Key::Ledger(task, number))?,
+            None => None,
+        };
+        let mut merged = range.clone();
+        if let Some(LedgerLineContent::Closed(earlier)) = newest.map(|line| line.fact)
+            && status.last_scheduled == Some(earlier.last)
+            && earlier.calendar == range.calendar
+        {
+            merged.first = earlier.first;
+            merged.count = earlier.count.saturating_add(range.count);
+            status.ledger_lines -= 1;
+        }
+        status.last_scheduled = status.last_scheduled.max(Some(range.last));
+        status.occurrences = status.occurrences.saturating_add(range.count);
+        self.meta.skipped = self.meta.skipped.saturating_add(range.count);
+        self.meta.minute.skipped = self.meta.minute.skipped.saturating_add(range.count);
+        status.recent.record_occurrences_without_run(OccurrenceOutcome::Skipped, range.count);
+        self.append_ledger_line(task, status, LedgerLineContent::Closed(merged));
+        self.record_outcome_without_run(
+            task,
+            status,
+            (range.first, range.last, range.count),
+            OccurrenceOutcome::Skipped,
+        )
+    }
+
+    /// Records a skipped occurrence. The caller writes `status`.
+    pub(crate) fn record_skipped(
+        &mut self,
+        task: TaskId,
+        status: &mut TaskStatus,
+        scheduled_at: Timestamp,
+        reason: NoRunReason,
+    ) {
+        self.append_ledger_line(task, status, LedgerLineContent::Skipped { scheduled_at, reason });
+    }
+}
+
+/// Adds an attempt to a run's record, which keeps only the newest ones, and the report of only the newest one.
+pub(crate) fn begin_attempt(
+    run: &mut Run,
+    token: AttemptToken,
+    session: &Session,
+    policy: &Policy,
+    lease_ms: u64,
+    is_prefetched: bool,
+    now: Timestamp,
+) {
+    run.attempts_count += 1;
+    run.tries += 1;
+    run.assigned_at.get_or_insert(now);
+    run.started_at = None;
+    run.ran_ms = None;
+    run.exit_code = None;
+    run.output_tail = Vec::new();
+    if run.attempts.len() == limits::ATTEMPTS_KEPT_MAX {
+        run.attempts.remove(0);
+    }
+    run.attempts.push(Attempt {
+        token,
+        worker: session.worker.clone(),
+        assigned_at: now,
+        ended: None,
+        at_most_once: policy.delivery == Some(DeliveryGuarantee::AtMostOnce),
+        can_reattach: policy.site == ExecutionLocation::Remote,
+        lease_ms,
+        time_limit_ms: policy.time_limit_ms,
+        journal: session.journal,
+        journal_length: 0,
+        is_prefetched,
+        is_reported: false,
+        usage: None,
+    });
+}
+
+/// Records how an attempt ended, if the record still has it.
+pub(crate) fn end_attempt(run: &mut Run, token: AttemptToken, end: AttemptEnd) {
+    if let Some(attempt) = run.attempts.iter_mut().rev().find(|attempt| attempt.token == token) {
+        attempt.ended = Some(end);
+    }
+}

@@ -1,0 +1,98 @@
+//! The counters of [queues](crate::run::queue), and `SettleQueue`, which retries or dismisses their failed jobs.
+
+use super::retry::retry;
+use super::trigger::trigger_now;
+use crate::alerts::problem::Problem;
+use crate::alerts::report::Incident;
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::command::Reply;
+use crate::error::StorageFault;
+use crate::ids::{RunId, TaskId};
+use crate::limits::ITEMS_PER_COMMAND_MAX;
+use crate::run::queue::{QueueCounter, QueueCounts};
+use crate::tables::codec::{Kind, encode};
+use crate::tables::{Key, Table, View, decode_record, decode_trailing_task_id, keys};
+use crate::time::Timestamp;
+
+/// Retries or dismisses the oldest failed jobs. After the last job, it closes the problems of the queue. A retry counts only the jobs that
+/// run again, and closes nothing if it finds no failure.
+pub(crate) fn settle(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    queue: &str,
+    retries: bool,
+    until: Timestamp,
+) -> Result<Reply, HandlerError> {
+    let (from, to) = keys::FailedJob::with(namespace).with(queue).all();
+    let end = Key::FailedJob(namespace, queue, until, TaskId(u64::MAX)).encode();
+    let failed = ctx.staged.scan(Table::Ended, &from, &end, ITEMS_PER_COMMAND_MAX + 1)?;
+    let mut count = 0;
+    for (key, _) in failed.iter().take(ITEMS_PER_COMMAND_MAX) {
+        let id = decode_trailing_task_id(key).ok_or_else(|| Table::Ended.invalid_key())?;
+        let is_retried = settle_job(ctx, id, retries)?;
+        count += u64::from(is_retried || !retries);
+    }
+    let more = failed.len() > ITEMS_PER_COMMAND_MAX;
+    let is_in_vain = retries && failed.is_empty();
+    if !more && !is_in_vain && ctx.staged.scan(Table::Ended, &end, &to, 1)?.is_empty() {
+        for problem in Problem::of_queue(&ctx.staged, namespace, queue)? {
+            ctx.close_problem(&problem.id, Incident::QueueSettled { by: ctx.by.clone(), is_retried: retries })?;
+        }
+    }
+    Ok(Reply::Count { count, more })
+}
+
+/// Retries or dismisses a job. Returns whether it runs again.
+fn settle_job(ctx: &mut ApplyContext<'_>, id: TaskId, retries: bool) -> Result<bool, HandlerError> {
+    let old = ctx.status(id)?;
+    // Do not retry a job whose name a later job has taken: its old arguments could undo the newer work.
+    let retries = retries && !ctx.is_superseded(id, &old)?;
+    let run_again = || match old.runs_created {
+        // The job was missed.
+        0 => trigger_now(ctx, id, &[], None),
+        _ => retry(ctx, RunId::new(id, old.recent.health_run)),
+    };
+    match retries.then(run_again) {
+        // The run was deleted, so the job can only be dismissed. A refusal has changed nothing.
+        None | Some(Err(HandlerError::Reject(_))) => {}
+        Some(retried) => return retried.map(|_| true),
+    }
+    let mut status = old.clone();
+    status.recent.failing_since = None;
+    ctx.close_task_problems(id, &status)?;
+    ctx.update_status(id, &old, &status)?;
+    Ok(false)
+}
+
+impl ApplyContext<'_> {
+    /// Moves a job or run from one counter to another.
+    pub(crate) fn move_queue_count(&mut self, old: Option<QueueCounter<'_>>, new: Option<QueueCounter<'_>>) {
+        if old != new {
+            for (counter, change) in [(old, -1), (new, 1)] {
+                self.queue_changes.extend(counter.map(|(key, column)| (key.encode(), column, change)));
+            }
+        }
+    }
+
+    /// Writes the counters. All jobs of an entry share one read and one write for each queue.
+    pub(crate) fn write_queue_counts(&mut self) -> Result<(), StorageFault> {
+        let mut changes = std::mem::take(&mut self.queue_changes);
+        changes.sort_by(|a, b| a.0.cmp(&b.0));
+        for of_queue in changes.chunk_by(|a, b| a.0 == b.0) {
+            let key = of_queue[0].0.clone();
+            let mut counts = match self.staged.get(Table::Groups, &key)? {
+                Some(value) => decode_record(Table::Groups, &key, &value)?,
+                None => QueueCounts::default(),
+            };
+            for (_, column, change) in of_queue {
+                counts[*column as usize] = counts[*column as usize].saturating_add_signed(*change);
+            }
+            if counts == QueueCounts::default() {
+                self.staged.delete(Table::Groups, key);
+            } else {
+                self.staged.put(Table::Groups, key, encode(Kind::QueueCounts, &counts));
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,74 @@
+//! `Resolve`: sets the outcome of a lost run, or of one whose worker is silent.
+
+use super::complete::restore_lost_run;
+use super::{InitialRunState, end_attempt};
+use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
+use crate::apply::workers::session::is_lease_expired;
+use crate::command::Reply;
+use crate::history::ledger::LedgerLineContent;
+use crate::ids::RunId;
+use crate::run::WaitReason::{Deferred, Delayed, Paused, Ready};
+use crate::run::reason::RunReason;
+use crate::run::{AttemptEnd, LostRunOutcome, RunState};
+
+pub(crate) fn resolve_lost_run(
+    ctx: &mut ApplyContext<'_>,
+    id: RunId,
+    resolution: LostRunOutcome,
+) -> Result<Reply, HandlerError> {
+    let old = ctx.run(id)?;
+    let token = match old.state {
+        RunState::Lost { token } => token,
+        RunState::Running { token, session } if is_lease_expired(ctx, session)? => token,
+        _ => {
+            return Err(
+                wrong_run_state(&old, "only a run that is LOST, or whose worker is silent, can be resolved").into()
+            );
+        }
+    };
+    let old_status = ctx.status(id.task)?;
+    let mut status = old_status.clone();
+    let reason = RunReason::Resolved { outcome: resolution, by: ctx.by.clone() };
+    let mut new = old.clone();
+    end_attempt(&mut new, token, AttemptEnd::Resolved);
+    let fact = LedgerLineContent::Resolved { run: id, resolution, principal: ctx.by.clone() };
+    ctx.append_ledger_line(id.task, &mut status, fact);
+    match resolution {
+        LostRunOutcome::Failed => ctx.end_run(&mut status, &old, new, RunState::Failed, reason)?,
+        LostRunOutcome::Finished => ctx.end_run(&mut status, &old, new, RunState::Finished, reason)?,
+        LostRunOutcome::Retry => {
+            reject_if_dequeued(id.task, &status, "runs of a dequeued task cannot be retried")?;
+            new.reason = reason;
+            new.stopping = None;
+            new.tries_before = Some(new.tries);
+            if new.child.is_none() {
+                new.adopt_policy(&status);
+            }
+            new.state = if new.child.is_some() && old.state.uses_capacity() {
+                ctx.state_for_due_run(&status, &new)?
+            } else if new.child.is_some() {
+                ctx.state_for_new_child(&status, &new)?
+            } else if old.state.uses_capacity() && new.policy.group != old.policy.group {
+                // The delay frees the capacity of its old group.
+                RunState::Pending(Delayed { until: ctx.now() })
+            } else if old.state.uses_capacity() {
+                // The run keeps the group capacity that it has.
+                status.pause.as_ref().map_or(RunState::Pending(Ready), |_| RunState::Pending(Paused))
+            } else {
+                match ctx.manual_run_state(id.task, &status, &old.origin)? {
+                    InitialRunState::Ready => ctx.state_for_due_run(&status, &new)?,
+                    InitialRunState::Deferred => RunState::Pending(Deferred),
+                }
+            };
+            if old.state.uses_capacity() {
+                ctx.defer_if_overlapping(&mut status, &mut new)?;
+            }
+            restore_lost_run(&mut status, &new);
+            ctx.update_run(&old, &new)?;
+            ctx.release_next_deferred_run(&mut status, id.task)?;
+            ctx.update_task_state(&mut status, None);
+        }
+    }
+    ctx.update_status(id.task, &old_status, &status)?;
+    Ok(Reply::Run { run: Some(id), task: id.task })
+}

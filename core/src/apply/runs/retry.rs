@@ -1,0 +1,113 @@
+//! `Retry`: gives a failed or terminated run a new round of tries, or ends the delay of a waiting one.
+
+use super::InitialRunState;
+use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued, wrong_run_state};
+use crate::command::Reply;
+use crate::error::StorageFault;
+use crate::ids::{RunId, TaskId};
+use crate::run::WaitReason::{Deferred, Delayed};
+use crate::run::reason::{RequeueReason, RunReason};
+use crate::run::{AttemptEnd, Run, RunState};
+use crate::task::{RetryPolicy, TaskStatus};
+
+pub(crate) fn retry(ctx: &mut ApplyContext<'_>, id: RunId) -> Result<Reply, HandlerError> {
+    let old_run = ctx.run(id)?;
+    let old = ctx.status(id.task)?;
+    let mut status = old.clone();
+    let reply = Reply::Run { run: Some(id), task: id.task };
+    if matches!(old_run.state, RunState::Pending(Delayed { .. })) {
+        ctx.end_delay(&mut status, &old_run)?;
+        ctx.update_status(id.task, &old, &status)?;
+        return Ok(reply);
+    }
+    if let Some(parent) = old_run.parent() {
+        return Err(wrong_run_state(&old_run, &format!("it is a child; retry its parent, run {parent}")).into());
+    }
+    if !matches!(old_run.state, RunState::Failed | RunState::Terminated) {
+        let expected = "only a FAILED, TERMINATED or delayed run can be retried; use `resolve` for a LOST one";
+        return Err(wrong_run_state(&old_run, expected).into());
+    }
+    reject_if_dequeued(id.task, &old, "runs of a dequeued task cannot be retried")?;
+    if !old.uses_task_quota() {
+        ctx.require_task_quota(&old.namespace)?;
+    }
+    let place = ctx.manual_run_state(id.task, &old, &old_run.origin)?;
+    let mut run = old_run.clone();
+    begin_new_round(&mut run);
+    run.adopt_policy(&status);
+    if run.origin.yields() {
+        insert_sorted(&mut status.yielding, id.number);
+    }
+    if run.has_unmet_needs() {
+        run.needs = ctx.new_needs(&status, &run.origin)?;
+    }
+    run.state = match place {
+        InitialRunState::Ready => {
+            status.add_live_run(&run);
+            ctx.state_for_due_run(&status, &run)?
+        }
+        InitialRunState::Deferred => {
+            insert_sorted(&mut status.deferred, id.number);
+            RunState::Pending(Deferred)
+        }
+    };
+    ctx.update_run(&old_run, &run)?;
+    status.failed = status.failed.saturating_sub(1);
+    status.failed_kept = status.failed_kept.saturating_sub(1);
+    ctx.update_task_state(&mut status, None);
+    ctx.update_status(id.task, &old, &status)?;
+    Ok(reply)
+}
+
+/// Applies changed tries and delays to the runs that wait for their next try. The caller writes `status`.
+pub(crate) fn apply_changed_tries(
+    ctx: &mut ApplyContext<'_>,
+    task: TaskId,
+    status: &mut TaskStatus,
+    before: RetryPolicy,
+) -> Result<(), StorageFault> {
+    let (tries, listed) = (status.policy.tries, status.deferred.iter().chain(&status.live));
+    let mut ids: Vec<RunId> = listed.map(|number| RunId::new(task, *number)).collect();
+    ids.extend(ctx.unfinished_children_of_task(task)?);
+    for id in ids {
+        // The end of a child can end others, and retention can delete those.
+        let Some(old) = ctx.find_run(id)? else { continue };
+        let done = old.tries.saturating_sub(old.tries_before.unwrap_or(0));
+        let has_failed = old.attempts.last().is_some_and(|last| last.ended == Some(AttemptEnd::Failure));
+        if done == 0 || !has_failed || old.state.is_terminal() {
+            continue;
+        }
+        let mut new = old.clone();
+        if let RunReason::Requeued(RequeueReason::TryFailed { max, cause, .. }) = &mut new.reason {
+            *max = tries.max;
+            if done >= tries.max {
+                new.reason = RunReason::Failed(cause.clone());
+            }
+        }
+        if done >= tries.max {
+            ctx.fail_run(status, &old, new.reason)?;
+            continue;
+        }
+        if let RunState::Pending(Delayed { until }) = &mut new.state {
+            let delay_ms = |tries: RetryPolicy| i64::try_from(tries.delay_after(id, done)).unwrap_or(i64::MAX);
+            *until = until.plus_millis(delay_ms(tries) - delay_ms(before));
+        }
+        ctx.update_run(&old, &new)?;
+    }
+    Ok(())
+}
+
+/// Gives an ended run all its tries again.
+pub(crate) fn begin_new_round(run: &mut Run) {
+    run.tries_before = Some(run.tries);
+    run.losses = 0;
+    run.snoozes = 0;
+    run.snoozed_since = None;
+    run.ended_at = None;
+    run.reason = RunReason::Retried;
+}
+
+pub(crate) fn insert_sorted(numbers: &mut Vec<u64>, number: u64) {
+    let at = numbers.partition_point(|other| *other < number);
+    numbers.insert(at, number);
+}

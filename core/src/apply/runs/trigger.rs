@@ -1,0 +1,45 @@
+//! `Trigger`: creates a run now, independent of the schedule.
+
+use super::NewRun;
+use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
+use crate::command::{CommandWithOrigin, Reply, SpoolAction};
+use crate::ids::{RequestKey, TaskId, TaskRef};
+use crate::run::RunOrigin;
+use crate::run::reason::StopReason;
+
+const DEQUEUED_ADVICE: &str = "a dequeued task cannot run; enqueue a new one";
+
+pub(crate) fn trigger(
+    ctx: &mut ApplyContext<'_>,
+    item: &CommandWithOrigin,
+    task: &TaskRef,
+    params: &[(String, String)],
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
+    reject_if_dequeued(id, &ctx.status(id)?, DEQUEUED_ADVICE)?;
+    if ctx.is_spooling() {
+        let action = SpoolAction::Trigger { task: id, params: params.to_vec(), request: item.request.clone() };
+        ctx.spool(action);
+        return Ok(Reply::Run { run: None, task: id });
+    }
+    trigger_now(ctx, id, params, item.request.clone())
+}
+
+pub(crate) fn trigger_now(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    params: &[(String, String)],
+    request: Option<RequestKey>,
+) -> Result<Reply, HandlerError> {
+    let old = ctx.status(id)?;
+    reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
+    let origin = RunOrigin::Manual(request);
+    let place = ctx.manual_run_state(id, &old, &origin)?;
+    let mut status = old.clone();
+    let new = NewRun { origin, scheduled_at: ctx.now(), params: params.to_vec(), inputs: Vec::new() };
+    let run = ctx.create_run(id, &mut status, new, place)?;
+    ctx.replace_runs(&mut status, run, StopReason::ReplacedManually)?;
+    ctx.update_task_state(&mut status, None);
+    ctx.update_status(id, &old, &status)?;
+    Ok(Reply::Run { run: Some(run), task: id })
+}

@@ -1,0 +1,134 @@
+//! `SetCalendar`, `DeleteCalendar` and `SourceRead`. They move no cursors: calendars are applied when an occurrence is due.
+
+use crate::apply::ctx::{ApplyContext, HandlerError, require_unchanged};
+use crate::calendar::{Calendar, CalendarSpec, SourceStatus, too_many_calendars_message};
+use crate::command::{LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
+use crate::limits;
+use crate::schedule::Bounds;
+use crate::tables::{Key, keys};
+
+pub(crate) fn set(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    name: &str,
+    spec: &CalendarSpec,
+    generation: Option<u64>,
+) -> Result<Reply, HandlerError> {
+    let old = ctx.calendar(namespace, name)?;
+    require_calendar_generation(name, old.as_ref(), generation)?;
+    if old.is_none() {
+        update_calendar_count(ctx, namespace, 1)?;
+    }
+    let calendar = Calendar { spec: spec.clone(), generation: next_generation(ctx), changed_at: ctx.now() };
+    ctx.put(&Key::Calendar(namespace, name), &calendar);
+    // A run never needs an occurrence that a calendar closes, so waiting runs may now need other occurrences.
+    ctx.emit_effect(LeaderHint::WakeReleaser { task: None, at: None });
+    if spec.source.is_some() {
+        // The leader has read the source just before it proposed this command.
+        let status = SourceStatus::after_success(ctx.now());
+        ctx.put(&Key::SourceStatus(namespace, name), &status);
+    } else if old.is_some_and(|old| old.spec.source.is_some()) {
+        ctx.delete(&Key::SourceStatus(namespace, name));
+    }
+    Ok(Reply::Calendar { generation: calendar.generation })
+}
+
+pub(crate) fn delete(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    name: &str,
+    generation: Option<u64>,
+) -> Result<Reply, HandlerError> {
+    let Some(old) = ctx.calendar(namespace, name)? else {
+        return Err(Rejection::not_found(format!("calendar {name:?} in namespace {namespace:?}")).into());
+    };
+    require_calendar_generation(name, Some(&old), generation)?;
+    require_unused(ctx, namespace, name)?;
+    ctx.delete(&Key::Calendar(namespace, name));
+    if old.spec.source.is_some() {
+        ctx.delete(&Key::SourceStatus(namespace, name));
+    }
+    update_calendar_count(ctx, namespace, -1)?;
+    next_generation(ctx);
+    Ok(Reply::Done)
+}
+
+/// Records an attempt to read the source of a calendar. The calendar stays as it is, and so does its generation.
+pub(crate) fn record_source_fetch_attempt(
+    ctx: &mut ApplyContext<'_>,
+    namespace: &str,
+    name: &str,
+    generation: u64,
+    problem: Option<&str>,
+) -> Result<Reply, HandlerError> {
+    require_calendar_generation(name, ctx.calendar(namespace, name)?.as_ref(), Some(generation))?;
+    let key = Key::SourceStatus(namespace, name);
+    let Some(status) = ctx.get::<SourceStatus>(&key)? else {
+        return Err(Rejection::not_found(format!("the source of calendar {name:?} in namespace {namespace:?}")).into());
+    };
+    let status = match problem {
+        Some(problem) => status.after_failure(ctx.now(), problem),
+        None => SourceStatus::after_success(ctx.now()),
+    };
+    ctx.put(&key, &status);
+    Ok(Reply::Done)
+}
+
+/// Numbers each change, so that `Fire` items planned before it are rejected.
+fn next_generation(ctx: &mut ApplyContext<'_>) -> u64 {
+    ctx.meta.calendar_generation += 1;
+    ctx.meta.calendar_generation
+}
+
+fn require_calendar_generation(name: &str, old: Option<&Calendar>, expected: Option<u64>) -> Result<(), Rejection> {
+    require_unchanged("calendar", name, expected, old.map_or(0, |old| old.generation))
+}
+
+fn require_unused(ctx: &ApplyContext<'_>, namespace: &str, name: &str) -> Result<(), HandlerError> {
+    let most = limits::CALENDAR_USERS_NAMED_MAX;
+    let users = keys::CalendarUse::with(namespace).with(name).ids(&ctx.staged, most + 1)?;
+    if users.is_empty() {
+        return Ok(());
+    }
+    let ids: Vec<_> = users.iter().take(most).map(ToString::to_string).collect();
+    let others = if users.len() > most { " and others" } else { "" };
+    Err(Rejection::wrong_state(
+        format!("calendar {name:?}"),
+        format!("in use by task {}{others}", ids.join(", ")),
+        "dequeue these tasks, or set the calendar without days and intervals",
+    )
+    .into())
+}
+
+/// Adjusts the number of calendars.
+fn update_calendar_count(ctx: &mut ApplyContext<'_>, namespace: &str, change: i64) -> Result<(), HandlerError> {
+    let key = Key::CalendarCount(namespace);
+    let before: u64 = ctx.get(&key)?.unwrap_or(0);
+    if change > 0 && (before >= limits::CALENDARS_MAX || ctx.meta.calendars >= limits::CALENDARS_TOTAL_MAX) {
+        return Err(Rejection::invalid("name", too_many_calendars_message(before >= limits::CALENDARS_MAX)).into());
+    }
+    ctx.meta.calendars = ctx.meta.calendars.saturating_add_signed(change);
+    ctx.put_or_delete(&key, &before.saturating_add_signed(change));
+    Ok(())
+}
+
+impl ApplyContext<'_> {
+    fn calendar(&self, namespace: &str, name: &str) -> Result<Option<Calendar>, StorageFault> {
+        self.get(&Key::Calendar(namespace, name))
+    }
+
+    /// Rejects a task that names a missing calendar.
+    pub(crate) fn require_calendars(&self, namespace: &str, bounds: &Bounds) -> Result<(), HandlerError> {
+        for name in &bounds.calendars {
+            if self.calendar(namespace, name)?.is_none() {
+                let problem = format!(
+                    "there is no calendar {name:?} in namespace {namespace:?}; create it first, \
+                     for example: schedcli calendar set {name} --day 2027-01-01"
+                );
+                return Err(Rejection::invalid("schedule.calendars", problem).into());
+            }
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,66 @@
+//! `Dequeue`: removes a task from the schedule and frees its name. Its history is kept according to its retention rules.
+
+use super::submit::{task_reply, with_dependents};
+use crate::apply::ctx::{ApplyContext, HandlerError, reject_if_dequeued};
+use crate::command::{Reply, SpoolAction};
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::run::RunState;
+use crate::run::reason::{NoRunReason, StopReason};
+use crate::task::{NextRun, TaskState, TaskStatus};
+
+const DEQUEUED_ADVICE: &str = "it was already dequeued";
+
+pub(crate) fn dequeue(ctx: &mut ApplyContext<'_>, task: &TaskRef, kill: bool) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
+    let status = ctx.status(id)?;
+    reject_if_dequeued(id, &status, DEQUEUED_ADVICE)?;
+    if ctx.is_spooling() {
+        if status.is_unfinished_unique() {
+            let marked = TaskStatus { spooled_dequeue: Some(ctx.meta.spool_tail), ..status.clone() };
+            ctx.update_status(id, &status, &marked)?;
+        }
+        ctx.spool(SpoolAction::Dequeue { task: id, kill });
+        return Ok(with_dependents(task_reply(id, ctx.task(id)?.spec.name, &status), ctx.dependent_names(id)?));
+    }
+    dequeue_now(ctx, id, kill)
+}
+
+pub(crate) fn dequeue_now(ctx: &mut ApplyContext<'_>, id: TaskId, kill: bool) -> Result<Reply, HandlerError> {
+    let old = ctx.status(id)?;
+    reject_if_dequeued(id, &old, DEQUEUED_ADVICE)?;
+    let task = ctx.task(id)?;
+    ctx.free_name(id, &task.spec)?;
+    let mut status = old.clone();
+    status.state = TaskState::Terminated;
+    status.generation += 1;
+    status.next = NextRun::Never;
+    status.pause = None;
+    status.ended_at = Some(ctx.now());
+    if old.state == TaskState::Spooled {
+        status.waits_for.clear();
+    } else {
+        ctx.stop_waiting(id, &mut status)?;
+    }
+    // Runs that have not started are cancelled. Others finish, unless `kill` is set.
+    for number in status.deferred.clone() {
+        let run = ctx.run(RunId::new(id, number))?;
+        ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
+    }
+    for number in status.live.clone() {
+        let run = ctx.run(RunId::new(id, number))?;
+        if run.state == RunState::Expanded && !kill {
+            ctx.cancel_waiting_children(&mut status, &run, StopReason::Dequeued)?;
+        } else if kill || run.state.current_attempt_and_session().is_none() {
+            ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
+        }
+    }
+    // A lost run may still run. Its worker is told to end it when it returns.
+    for number in status.lost.clone().into_iter().filter(|_| kill) {
+        let run = ctx.run(RunId::new(id, number))?;
+        ctx.stop_run(&mut status, &run, StopReason::Dequeued)?;
+    }
+    ctx.drop_runs_to_follow(id, &mut status, NoRunReason::Dequeued)?;
+    let dependents = ctx.dependent_names(id)?;
+    ctx.update_status(id, &old, &status)?;
+    Ok(with_dependents(task_reply(id, task.spec.name, &status), dependents))
+}

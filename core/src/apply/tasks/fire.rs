@@ -1,0 +1,189 @@
+//! `Fire`: turns due occurrences into runs or ledger lines and advances the cursor, in one step.
+
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::runs::NewRun;
+use crate::command::{FireItem, Reply};
+use crate::ids::{RunId, TaskId};
+use crate::limits;
+use crate::run::RunOrigin;
+use crate::run::reason::{NoRunReason, StopReason};
+use crate::tables::{BacklogPeriod, SchedulerMetadata};
+use crate::task::{MissedRunPolicy, NextRun, OccurrenceOutcome, OverlapPolicy, ScheduleKind, TaskState, TaskStatus};
+use crate::time::Timestamp;
+
+pub(crate) fn fire_due_tasks(
+    ctx: &mut ApplyContext<'_>,
+    leader_since: Timestamp,
+    items: &[FireItem],
+) -> Result<Reply, HandlerError> {
+    ctx.reject_if_shut_down()?;
+    let (mut runs, mut refused, mut closed) = (Vec::new(), 0, 0u64);
+    let missed_before = ctx.meta.missed;
+    for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        if ctx.is_command_change_limit_reached() {
+            refused += 1;
+            continue;
+        }
+        match ctx.status(item.task) {
+            Ok(old) if is_valid_fire_item(item, &old, &ctx.meta) => {
+                fire_task(ctx, leader_since, item, &old, &mut runs)?;
+                closed = closed.saturating_add(item.closed.as_ref().map_or(0, |closed| closed.count));
+            }
+            // The task has changed since the plan, or the command is repeated. The ticker plans again.
+            Ok(_) | Err(HandlerError::Reject(_)) => refused += 1,
+            Err(fault) => return Err(fault),
+        }
+    }
+    Ok(Reply::Fired { runs, refused, missed: ctx.meta.missed.saturating_sub(missed_before), closed })
+}
+
+pub(crate) fn update_backlog_period(ctx: &mut ApplyContext<'_>, has_more: bool) -> Reply {
+    let last = ctx.now();
+    let since = ctx.meta.backlog_start_or_now(last);
+    ctx.meta.burst = has_more.then_some(BacklogPeriod { since, last });
+    Reply::Done
+}
+
+/// Whether the item still matches the task: same generation, cursor and calendars, no future occurrence, and an advancing cursor.
+fn is_valid_fire_item(item: &FireItem, status: &TaskStatus, meta: &SchedulerMetadata) -> bool {
+    let now = meta.now;
+    let calendars_fit = status.bounds.calendars.is_empty() || item.calendars == meta.calendar_generation;
+    let fits = calendars_fit
+        && status.generation == item.generation
+        && status.next == NextRun::At(item.cursor)
+        && status.pause.is_none()
+        && matches!(status.state, TaskState::Queued | TaskState::Running)
+        && item.cursor <= now;
+    let last =
+        item.runs.last().copied().max(item.missed.as_ref().map(|m| m.last)).max(item.closed.as_ref().map(|c| c.last));
+    let ordered = item.runs.is_sorted_by(|a, b| a < b)
+        && item.runs.iter().all(|at| *at >= item.cursor && *at <= now)
+        && item.missed.as_ref().is_none_or(|m| m.first >= item.cursor && m.last <= now && m.first <= m.last)
+        && item.closed.as_ref().is_none_or(|c| {
+            let alone = item.runs.is_empty() && item.missed.is_none() && !status.bounds.calendars.is_empty();
+            alone && c.first >= item.cursor && c.last <= now && c.first <= c.last
+        });
+    let moves_on = match (item.next, last) {
+        (_, None) => false,
+        (NextRun::At(next), Some(last)) => next > last,
+        (NextRun::Never | NextRun::GaveUp { .. }, Some(_)) => true,
+    };
+    fits && ordered && moves_on && item.runs.len() <= limits::RUNS_PER_TASK_FIRING_MAX
+}
+
+fn fire_task(
+    ctx: &mut ApplyContext<'_>,
+    leader_since: Timestamp,
+    item: &FireItem,
+    old: &TaskStatus,
+    created: &mut Vec<RunId>,
+) -> Result<(), HandlerError> {
+    let id = item.task;
+    let mut status = old.clone();
+    status.next = item.next;
+    let mut followed = ctx.take_run_to_follow(id, &mut status)?;
+    // The leader's plan does not know that the upstream run is a backfill, which is never too late. So overrule a planned miss.
+    let in_time = followed.as_ref().filter(|run| run.is_backfill()).map(|_| FireItem {
+        runs: vec![item.cursor],
+        missed: None,
+        ..item.clone()
+    });
+    let item = in_time.as_ref().unwrap_or(item);
+    let is_end = status.kind == ScheduleKind::Chained && status.fail_reason.is_some() && followed.is_none();
+    if let Some(missed) = item.missed.as_ref().filter(|_| !is_end) {
+        ctx.record_missed_occurrences(id, &mut status, missed)?;
+        ctx.report_missed(id, &status, missed)?;
+        // A missed job counts among the failures of its queue. With a `fail_reason`, a retry would start it without its inputs.
+        if status.job_queue().is_some() && status.fail_reason.is_none() {
+            status.recent.failing_since.get_or_insert(ctx.now());
+        }
+    }
+    if let Some(closed) = &item.closed {
+        ctx.record_calendar_skipped_occurrences(id, &mut status, closed)?;
+    }
+    status.occurrences += item.runs.len() as u64;
+    if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
+        status.next = NextRun::Never;
+    }
+    ctx.end_waits_before_firing(id, &mut status, &item.runs)?;
+    let busy_before = status.has_regular_live_run();
+    let unserved = find_unserved_run(ctx, id, &status)?;
+    for at in &item.runs {
+        let is_held_up = status.is_held_up_by_backfill(*at);
+        status.last_scheduled = Some(*at);
+        let late = ctx.meta.backlog_start_or_now(ctx.now()).millis_since(*at) >= limits::MISSED_THRESHOLD_MS;
+        let outage = *at < leader_since && !late;
+        let origin =
+            if late && status.kind == ScheduleKind::Periodic { RunOrigin::CatchUp } else { RunOrigin::Scheduled };
+        let mut new = NewRun { origin, scheduled_at: *at, params: Vec::new(), inputs: Vec::new() };
+        if let Some(followed) = followed.take() {
+            new.follow(followed);
+        }
+        let is_spared = is_held_up || new.origin.yields();
+        status.held_up_at = status.held_up_at.filter(|_| is_spared);
+        if let Some(reason) = reason_to_skip(&status, &new.origin, busy_before && !outage && !is_spared, unserved) {
+            ctx.record_skipped(id, &mut status, new.scheduled_at, reason);
+            ctx.record_outcome_without_run(id, &mut status, (*at, *at, 1), OccurrenceOutcome::Skipped)?;
+            continue;
+        }
+        let place = ctx.place_run(id, &status, &new.origin)?;
+        let run = ctx.create_run(id, &mut status, new, place)?;
+        if !is_spared {
+            ctx.replace_runs(&mut status, run, StopReason::Replaced)?;
+        }
+        created.push(run);
+    }
+    ctx.make_due_for_run_to_follow(id, &mut status)?;
+    ctx.update_task_state(&mut status, None);
+    ctx.update_status(id, old, &status)?;
+    Ok(())
+}
+
+/// Returns a run that has waited too long for a worker, if the task has cron's policies: overlaps, and no catching up.
+///
+/// Nothing else keeps such runs from piling up while their machine is down, and from starting together when it returns.
+fn find_unserved_run(ctx: &ApplyContext<'_>, id: TaskId, status: &TaskStatus) -> Result<Option<u64>, HandlerError> {
+    let is_like_cron = status.kind == ScheduleKind::Periodic
+        && status.policy.task_overlap() == OverlapPolicy::Allow
+        && status.policy.missed == MissedRunPolicy::Skip;
+    if !is_like_cron {
+        return Ok(None);
+    }
+    let now = ctx.meta.backlog_start_or_now(ctx.now());
+    // Runs start in their order, so only the newest ones need to be read.
+    for number in status.regular_runs(&status.live).rev() {
+        let run = ctx.find_run(RunId::new(id, number))?;
+        // An attempt that went to a dead worker does not count as a try.
+        let Some(run) = run.filter(|run| run.state.is_ready() && run.tries == 0) else {
+            break;
+        };
+        if now.millis_since(run.scheduled_at) >= limits::MISSED_THRESHOLD_MS {
+            return Ok(Some(number));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns why an occurrence gets no run.
+///
+/// Only a run from before this step may cause skips (`may_drop`). Catch-up runs of one step, and occurrences that came due without a
+/// leader, wait for each other instead. Catch-up runs wait regardless of the policy.
+fn reason_to_skip(
+    status: &TaskStatus,
+    origin: &RunOrigin,
+    may_drop: bool,
+    unserved: Option<u64>,
+) -> Option<NoRunReason> {
+    if status.count_unfinished_runs(origin) >= limits::LIVE_RUNS_MAX {
+        return Some(NoRunReason::TooManyRuns);
+    }
+    let oldest = status.regular_runs(&status.live).next().filter(|_| may_drop)?;
+    match status.policy.task_overlap() {
+        OverlapPolicy::Skip => Some(NoRunReason::Overlap(oldest)),
+        OverlapPolicy::QueueOne if status.regular_runs(&status.deferred).next().is_some() => {
+            Some(NoRunReason::OneQueued)
+        }
+        OverlapPolicy::Allow => unserved.map(NoRunReason::Unserved),
+        _ => None,
+    }
+}

@@ -1,0 +1,90 @@
+//! `Pause` and `Resume`: a paused task keeps its records, but is not fired, and none of its runs gets an attempt.
+
+use super::submit::{queue_task, task_reply};
+use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::command::Reply;
+use crate::error::Rejection;
+use crate::history::ledger::MissedRange;
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::run::RunState;
+use crate::run::WaitReason::{Blocked, Paused, Ready};
+use crate::schedule::Schedule;
+use crate::task::{NextRun, Pause, ScheduleKind, TaskState, TaskStatus};
+use crate::time::Timestamp;
+
+pub(crate) fn pause(
+    ctx: &mut ApplyContext<'_>,
+    task: &TaskRef,
+    until: Option<Timestamp>,
+    note: &str,
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
+    let old = ctx.status(id)?;
+    if old.state.is_ended() {
+        return Err(wrong_task_state(id, &old, "only a task that can still run can be paused").into());
+    }
+    let now = ctx.now();
+    if let Some(until) = until.filter(|until| *until <= now) {
+        let problem = format!("expected a time after now, {now}, not {until}");
+        return Err(Rejection::invalid("until", problem).into());
+    }
+    let mut status = old.clone();
+    let since = old.pause.as_ref().map_or(now, |pause| pause.since);
+    status.pause = Some(Pause { note: note.to_owned(), until, since });
+    status.generation += 1;
+    pause_or_resume_runs(ctx, id, &status)?;
+    ctx.update_status(id, &old, &status)?;
+    Ok(task_reply(id, ctx.task(id)?.spec.name, &status))
+}
+
+pub(crate) fn resume(
+    ctx: &mut ApplyContext<'_>,
+    task: &TaskRef,
+    generation: u64,
+    next: NextRun,
+    paused: Option<&MissedRange>,
+) -> Result<Reply, HandlerError> {
+    let id = ctx.resolve_task_ref(task)?;
+    let old = ctx.status(id)?;
+    if old.pause.is_none() {
+        return Err(wrong_task_state(id, &old, "it is not paused").into());
+    }
+    require_generation(id, &old, generation)?;
+    let task = ctx.task(id)?;
+    let mut status = old.clone();
+    status.pause = None;
+    status.generation += 1;
+    if status.state != TaskState::Spooled {
+        if let Some(range) = paused {
+            ctx.record_missed_occurrences(id, &mut status, range)?;
+        }
+        if matches!(task.spec.schedule, Schedule::After { .. }) {
+            // It keeps waiting for its upstream tasks, paused or not.
+        } else if status.last_scheduled.is_none() || status.kind != ScheduleKind::OneShot {
+            // A task for `now` that was paused before it ran still has its occurrence.
+            queue_task(ctx, id, &mut status, &task.spec.schedule, next)?;
+        }
+        ctx.update_task_state(&mut status, None);
+    }
+    pause_or_resume_runs(ctx, id, &status)?;
+    ctx.update_status(id, &old, &status)?;
+    Ok(task_reply(id, task.spec.name, &status))
+}
+
+/// Gives the due runs of a task the state that fits its pause. [`crate::limits::LIVE_RUNS_MAX`] and
+/// [`crate::limits::UNFINISHED_CHILDREN_MAX`] limit their number.
+fn pause_or_resume_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), HandlerError> {
+    let live = status.live.iter().map(|number| RunId::new(task, *number));
+    for id in live.chain(ctx.unfinished_children_of_task(task)?) {
+        let old = ctx.run(id)?;
+        let changes = match old.state {
+            RunState::Pending(Ready | Blocked) => status.pause.is_some(),
+            RunState::Pending(Paused) => status.pause.is_none(),
+            _ => false,
+        };
+        if changes {
+            ctx.advance_due_run(status, &old)?;
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,27 @@
+//! `SearchedAgain`: stores the result of a repeated search for the next run time. Nothing else about the task changes.
+
+use super::submit::task_reply;
+use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::command::Reply;
+use crate::ids::TaskId;
+use crate::task::NextRun;
+
+pub(crate) fn store_search_result(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    generation: u64,
+    next: NextRun,
+) -> Result<Reply, HandlerError> {
+    ctx.reject_if_shut_down()?;
+    let old = ctx.status(id)?;
+    require_generation(id, &old, generation)?;
+    let searching = matches!(old.next, NextRun::GaveUp { retry_at, .. } if retry_at <= ctx.now());
+    if !searching || old.state.is_ended() || old.pause.is_some() {
+        return Err(wrong_task_state(id, &old, "only a search that gave up can be repeated").into());
+    }
+    let mut status = old.clone();
+    status.next = next;
+    ctx.update_task_state(&mut status, None);
+    ctx.update_status(id, &old, &status)?;
+    Ok(task_reply(id, None, &status))
+}

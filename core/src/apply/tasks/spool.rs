@@ -1,0 +1,156 @@
+//! `Drain` and `ClearSpool`: releases or deletes operations that were accepted while the scheduler was shut down.
+
+use super::{dequeue, submit};
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::runs::trigger;
+use crate::command::{LeaderHint, Reply, SpoolAction, SpoolOp, SpoolReleaseItem};
+use crate::error::Rejection;
+use crate::history::ledger::{LedgerLineContent, SpoolFailure};
+use crate::ids::TaskId;
+use crate::limits;
+use crate::run::reason::NoRunReason;
+use crate::tables::Key;
+use crate::task::{NextRun, OverlapPolicy, TaskState, TaskStatus};
+use crate::time::Timestamp;
+
+/// Applies the oldest operations, in order, with the run times that the leader recomputed.
+pub(crate) fn apply_spooled_operations(
+    ctx: &mut ApplyContext<'_>,
+    items: &[SpoolReleaseItem],
+) -> Result<Reply, HandlerError> {
+    ctx.reject_if_shut_down()?;
+    let mut count = 0;
+    for item in items.iter().take(limits::ITEMS_PER_COMMAND_MAX) {
+        // The plan is repeated or outdated, and this operation is already applied.
+        if item.seq < ctx.meta.spool_head {
+            continue;
+        }
+        if item.seq > ctx.meta.spool_head || ctx.is_command_change_limit_reached() {
+            break;
+        }
+        let key = Key::Spool(item.seq);
+        let Some(op) = ctx.get::<SpoolOp>(&key)? else {
+            break;
+        };
+        if let SpoolAction::Enqueue(id) = op.action
+            && ctx.status(id)?.generation != item.generation
+        {
+            // Its schedule may have changed since the plan. The leader plans again.
+            break;
+        }
+        ctx.delete(&key);
+        ctx.meta.spool_head += 1;
+        count += 1;
+        apply_operation(ctx, &op, item.next)?;
+    }
+    let more = ctx.meta.spool_len() > 0;
+    if more {
+        ctx.emit_effect(LeaderHint::WakeDrain);
+    }
+    Ok(Reply::Count { count, more })
+}
+
+/// Applies a spooled operation. If it is rejected, writes a ledger line.
+fn apply_operation(ctx: &mut ApplyContext<'_>, op: &SpoolOp, next: NextRun) -> Result<(), HandlerError> {
+    let id = op.action.task();
+    ctx.by.clone_from(&op.principal);
+    ctx.trace = op.trace;
+    let done = match &op.action {
+        SpoolAction::Enqueue(id) => return enqueue(ctx, *id, next),
+        SpoolAction::Dequeue { kill, .. } => dequeue::dequeue_now(ctx, id, *kill),
+        SpoolAction::Trigger { params, request, .. } => trigger::trigger_now(ctx, id, params, request.clone()),
+    };
+    match done {
+        Ok(_) => Ok(()),
+        // These handlers validate before they change anything, so there is nothing to roll back.
+        Err(HandlerError::Reject(reject)) => {
+            let Some(old) = ctx.find_status(id)? else {
+                // Its `enqueue` was cleared from the spool, so the task has no ledger to write to.
+                return Ok(());
+            };
+            let mut status = old.clone();
+            let failure = match op.action {
+                SpoolAction::Dequeue { .. } => SpoolFailure::Dequeue,
+                _ => SpoolFailure::Run(reason_against_manual_run(&old, &reject)),
+            };
+            ctx.append_ledger_line(id, &mut status, LedgerLineContent::DrainFailed(failure));
+            ctx.update_status(id, &old, &status)?;
+            Ok(())
+        }
+        Err(fault) => Err(fault),
+    }
+}
+
+/// Returns why a manual run was rejected. The rejection itself is a sentence, which must not be stored.
+fn reason_against_manual_run(status: &TaskStatus, rejection: &Rejection) -> NoRunReason {
+    match status.regular_runs(&status.live).chain(status.regular_runs(&status.deferred)).next() {
+        _ if status.state == TaskState::Terminated => NoRunReason::Dequeued,
+        _ if matches!(rejection, Rejection::Overloaded { .. }) => NoRunReason::TooManyRuns,
+        Some(run) if status.policy.task_overlap() == OverlapPolicy::Skip => NoRunReason::Overlap(run),
+        _ => NoRunReason::OneQueued,
+    }
+}
+
+fn enqueue(ctx: &mut ApplyContext<'_>, id: TaskId, next: NextRun) -> Result<(), HandlerError> {
+    let task = ctx.task(id)?;
+    ctx.change_status(id, |ctx, status| {
+        ctx.refresh_upstream_names(id, &status.waits_for)?;
+        submit::queue_task(ctx, id, status, &task.spec.schedule, next)?;
+        if status.pause.is_none() {
+            ctx.update_task_state(status, None);
+        }
+        Ok(())
+    })
+}
+
+/// Deletes operations. With an `enqueue`, also deletes its task.
+pub(crate) fn clear(ctx: &mut ApplyContext<'_>, upto: u64) -> Result<Reply, HandlerError> {
+    let mut count = 0;
+    while ctx.meta.spool_head < upto.min(ctx.meta.spool_tail)
+        && count < limits::ITEMS_PER_COMMAND_MAX as u64
+        && !ctx.is_command_change_limit_reached()
+    {
+        let key = Key::Spool(ctx.meta.spool_head);
+        if let Some(op) = ctx.get::<SpoolOp>(&key)? {
+            ctx.delete(&key);
+            if let SpoolAction::Enqueue(id) = op.action {
+                ctx.delete_task(id)?;
+            }
+        }
+        ctx.meta.spool_head += 1;
+        count += 1;
+    }
+    Ok(Reply::Count { count, more: ctx.meta.spool_head < upto.min(ctx.meta.spool_tail) })
+}
+
+impl ApplyContext<'_> {
+    pub(crate) fn reject_if_shut_down(&self) -> Result<(), Rejection> {
+        if self.meta.shutdown.is_some() {
+            return Err(Rejection::wrong_state("the scheduler", "shut down", "start it first"));
+        }
+        Ok(())
+    }
+
+    /// Deletes a task, its name, its labels and its earlier definitions. The caller deletes its runs and ledger lines.
+    pub(crate) fn delete_task(&mut self, id: TaskId) -> Result<(), HandlerError> {
+        let task = self.task(id)?;
+        let status = self.status(id)?;
+        self.free_name(id, &task.spec)?;
+        for (label, value) in &task.spec.labels {
+            self.delete(&Key::Label(&task.spec.namespace, label, value, id));
+        }
+        let mut waiting = status.clone();
+        if status.state != TaskState::Spooled {
+            self.stop_waiting(id, &mut waiting)?;
+        }
+        if status.dependents > 0 {
+            // An update can make others wait for a task in the spool.
+            waiting.state = TaskState::Terminated;
+            self.release_dependents(id, &waiting)?;
+        }
+        self.delete_revisions(id, &task, Timestamp::MAX)?;
+        self.set_status(id, Some(&status), None)?;
+        self.delete(&Key::Task(id));
+        Ok(())
+    }
+}

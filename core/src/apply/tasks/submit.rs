@@ -1,0 +1,148 @@
+//! `Submit`: accepts a task into the waiting queue, or into the spool if that is in use.
+
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::apply::runs::NewRun;
+use crate::command::{LeaderHint, Reply, SpoolAction};
+use crate::config::Config;
+use crate::error::{Rejection, StorageFault};
+use crate::ids::TaskId;
+use crate::run::RunOrigin;
+use crate::run::reason::StopReason;
+use crate::schedule::Schedule;
+use crate::tables::Key;
+use crate::task::{DefinitionChange, NextRun, Policy, ScheduleKind, TaskSpec, TaskState, TaskStatus};
+use crate::time::Timestamp;
+use crate::trace::TraceContext;
+use serde::Serialize;
+
+/// A [`Task`](crate::task::Task) with references in place of copies. It has the same fields in the same order, so it is encoded the same.
+#[derive(Serialize)]
+struct NewTask<'a> {
+    spec: &'a TaskSpec,
+    created_at: Timestamp,
+    by: &'a str,
+    trace: Option<TraceContext>,
+    change: Option<DefinitionChange>,
+}
+
+pub(crate) fn submit(
+    ctx: &mut ApplyContext<'_>,
+    spec: &TaskSpec,
+    policy: &Policy,
+    first: NextRun,
+) -> Result<Reply, HandlerError> {
+    ctx.require_task_channels(policy)?;
+    let id = TaskId(ctx.meta.last_task + 1);
+    ctx.check_needs(id, spec, policy, None)?;
+    if let Some(reply) = ctx.claim_name(id, spec, policy, first)? {
+        return Ok(reply);
+    }
+    // Check the quota after the name: when a file is applied again, its tasks exist already and need no quota.
+    ctx.require_task_quota(&spec.namespace)?;
+    let keeps_name = spec.name.is_some() && policy.if_exists.is_none();
+    if keeps_name && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot {
+        let (kept, most) = (ctx.meta.named_ended_tasks, Config::read(&ctx.staged)?.ended_tasks_max());
+        if kept >= most {
+            let problem = format!(
+                "{kept} ended tasks have a name, and keep_ended_tasks is {most}; dequeue some, raise the setting, or omit the name"
+            );
+            return Err(Rejection::invalid("name", problem).into());
+        }
+    }
+    ctx.meta.last_task = id.0;
+    let by = ctx.by.clone();
+    let task = NewTask { spec, created_at: ctx.now(), by: &by, trace: ctx.trace, change: None };
+    ctx.put(&Key::Task(id), &task);
+    for (label, value) in &spec.labels {
+        ctx.put_key(&Key::Label(&spec.namespace, label, value, id));
+    }
+    let mut status = TaskStatus::new(spec, policy, first);
+    ctx.require_calendars(&spec.namespace, &spec.bounds)?;
+    if let Schedule::After { parents, on, each: _ } = &spec.schedule {
+        ctx.find_upstreams(&mut status, parents, *on)?;
+    }
+    if ctx.is_spooling() {
+        ctx.set_status(id, None, Some(&status))?;
+        ctx.spool(SpoolAction::Enqueue(id));
+    } else {
+        queue_task(ctx, id, &mut status, &spec.schedule, first)?;
+        ctx.set_status(id, None, Some(&status))?;
+    }
+    Ok(task_reply(id, spec.name.clone(), &status))
+}
+
+/// Moves a task into the waiting queue, or creates its run if it is due now. The caller writes `status`.
+pub(crate) fn queue_task(
+    ctx: &mut ApplyContext<'_>,
+    id: TaskId,
+    status: &mut TaskStatus,
+    schedule: &Schedule,
+    next: NextRun,
+) -> Result<(), StorageFault> {
+    status.state = TaskState::Queued;
+    status.next = next;
+    status.is_orphan = false;
+    ctx.drop_runs_to_follow_of_old_schedule(id, status)?;
+    if matches!(schedule, Schedule::After { .. }) {
+        return ctx.wait_for_upstreams(id, status);
+    }
+    if let (NextRun::At(at), Some(last)) = (next, status.last_scheduled)
+        && schedule.is_periodic()
+        && (at..=ctx.now()).contains(&last)
+    {
+        // That occurrence was fired since the leader's plan. The ticker searches for the one after it at once.
+        status.next = NextRun::GaveUp { retry_at: ctx.now(), searched_until: last };
+    }
+    if status.bounds.count.is_some_and(|count| status.occurrences >= count) {
+        // Earlier occurrences count, whatever the new start is.
+        status.next = NextRun::Never;
+    }
+    // A task that was paused in the spool waits for `resume`.
+    if *schedule == Schedule::Now && status.pause.is_none() {
+        let now = ctx.now();
+        status.next = NextRun::Never;
+        status.last_scheduled = Some(now);
+        status.occurrences += 1;
+        let new = NewRun { origin: RunOrigin::Scheduled, scheduled_at: now, params: Vec::new(), inputs: Vec::new() };
+        // The task's only occurrence waits for earlier runs, instead of being skipped.
+        let place = ctx.place_run(id, status, &new.origin)?;
+        let run = ctx.create_run(id, status, new, place)?;
+        ctx.replace_runs(status, run, StopReason::Replaced)?;
+        status.state = TaskState::Running;
+    }
+    Ok(())
+}
+
+/// Returns the reply that describes a task.
+pub(crate) fn task_reply(id: TaskId, name: Option<String>, status: &TaskStatus) -> Reply {
+    Reply::Task {
+        id,
+        name,
+        state: status.state,
+        next: status.next,
+        generation: status.generation,
+        unchanged: false,
+        dependents: Vec::new(),
+    }
+}
+
+/// Adds the names of the tasks that depend on a task to its reply.
+pub(crate) fn with_dependents(mut reply: Reply, names: Vec<String>) -> Reply {
+    if let Reply::Task { dependents, .. } = &mut reply {
+        *dependents = names;
+    }
+    reply
+}
+
+impl ApplyContext<'_> {
+    /// Appends an operation to the spool.
+    pub(crate) fn spool(&mut self, action: SpoolAction) {
+        let op =
+            crate::command::SpoolOp { accepted_at: self.now(), principal: self.by.clone(), trace: self.trace, action };
+        self.put(&Key::Spool(self.meta.spool_tail), &op);
+        self.meta.spool_tail += 1;
+        if self.meta.shutdown.is_none() {
+            self.emit_effect(LeaderHint::WakeDrain);
+        }
+    }
+}

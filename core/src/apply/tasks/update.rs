@@ -1,0 +1,215 @@
+//! `Update`: replaces the definition of a task; the caller derived it from the given generation.
+//!
+//! An attempt that has started keeps the old definition. Later tries, waiting runs and future occurrences use the new one; waiting runs are
+//! requeued accordingly.
+
+use super::move_task::{record_due_occurrences, reschedule};
+use super::submit::{task_reply, with_dependents};
+use crate::apply::ctx::{ApplyContext, HandlerError, require_generation, wrong_task_state};
+use crate::command::{DueOccurrences, Reply};
+use crate::error::{Rejection, StorageFault};
+use crate::ids::{RunId, TaskId, TaskRef};
+use crate::limits;
+use crate::run::RunState;
+use crate::run::WaitReason::{Blocked, Ready};
+use crate::schedule::{RequiredOutcome, Schedule};
+use crate::tables::Key;
+use crate::task::{NextRun, Policy, ScheduleKind, Task, TaskSpec, TaskState, TaskStatus};
+use std::collections::BTreeSet;
+
+pub(crate) fn update(
+    ctx: &mut ApplyContext<'_>,
+    task: &TaskRef,
+    generation: u64,
+    spec: &TaskSpec,
+    policy: &Policy,
+    next: Option<NextRun>,
+    due: Option<&DueOccurrences>,
+) -> Result<Reply, HandlerError> {
+    ctx.require_task_channels(policy)?;
+    let id = ctx.resolve_task_ref(task)?;
+    let old = ctx.status(id)?;
+    let stored = ctx.task(id)?;
+    if !old.state.is_ended() {
+        require_generation(id, &old, generation)?;
+    }
+    if next.is_none() && (spec, policy) == (&stored.spec, &old.policy) {
+        // Nothing changes, but the reply is stored anyway, so that a repeated request cannot undo later changes by others.
+        return Ok(Reply::Task {
+            id,
+            name: stored.spec.name,
+            state: old.state,
+            next: old.next,
+            generation: old.generation,
+            unchanged: true,
+            dependents: Vec::new(),
+        });
+    }
+    check_update(ctx, id, &old, &stored, spec, next.is_some())?;
+    let unique_name = |spec: &TaskSpec, policy: &Policy| policy.if_exists.map(|_| spec.name.clone());
+    if unique_name(spec, policy) != unique_name(&stored.spec, &old.policy) {
+        let problem = "cannot be added or removed, and its task cannot be renamed; enqueue a new one";
+        return Err(Rejection::invalid("policy.if_exists", problem).into());
+    }
+    ctx.check_needs(id, spec, policy, Some((&stored.spec, &old.policy)))?;
+    ctx.rename_in_needs(&stored.spec, spec)?;
+    let waits_for = resolve_new_upstreams(ctx, id, &old, spec, next.is_some())?;
+    let mut status = old.clone();
+    update_name_and_label_indexes(ctx, id, &stored.spec, spec);
+    ctx.rename_upstream(id, &stored.spec, spec)?;
+    let is_renamed = stored.spec.name != spec.name;
+    let task = ctx.replace_definition(id, stored, spec.clone())?;
+    status.generation += 1;
+    status.policy = policy.clone();
+    status.is_named = spec.name.is_some();
+    status.has_params = !spec.params.is_empty();
+    status.bounds = spec.bounds.clone();
+    status.queue = spec.action.queue.clone();
+    if (&old.policy.run, &old.queue) != (&status.policy.run, &status.queue) {
+        requeue_waiting_runs(ctx, id, &status)?;
+        ctx.requeue_waiting_children(id, &status)?;
+    }
+    if old.policy.task_overlap() != policy.task_overlap() {
+        ctx.apply_changed_overlap(&mut status, id)?;
+    }
+    if old.policy.tries != policy.tries {
+        crate::apply::runs::retry::apply_changed_tries(ctx, id, &mut status, old.policy.tries)?;
+    }
+    if let Some(next) = next {
+        record_due_occurrences(ctx, id, &mut status, due)?;
+        reschedule(ctx, id, &mut status, &spec.schedule, waits_for, next)?;
+    }
+    if !old.policy.needs.is_empty() {
+        ctx.update_needs_of_runs(id, &mut status)?;
+    }
+    ctx.update_status(id, &old, &status)?;
+    let reply = task_reply(id, task.spec.name, &status);
+    Ok(if is_renamed { with_dependents(reply, ctx.dependent_names(id)?) } else { reply })
+}
+
+fn check_update(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+    stored: &Task,
+    spec: &TaskSpec,
+    reschedule: bool,
+) -> Result<(), HandlerError> {
+    let wrong = |expected: &str| wrong_task_state(id, status, expected);
+    if status.state.is_ended() {
+        return Err(wrong("only a task that can still run can be changed; enqueue a new one").into());
+    }
+    if reschedule && status.kind == ScheduleKind::OneShot && status.state == TaskState::Running {
+        return Err(wrong("it has started, so its schedule can no longer be changed; everything else can").into());
+    }
+    if reschedule
+        && ScheduleKind::from_schedule(&spec.schedule) == ScheduleKind::OneShot
+        && let Some(by) = ctx.find_chained_downstream(id)?
+    {
+        let problem =
+            format!("task {by} follows each run of this task, so it cannot run only once; change that task first");
+        return Err(Rejection::invalid("schedule", problem).into());
+    }
+    if spec.namespace != stored.spec.namespace {
+        return Err(Rejection::invalid(
+            "namespace",
+            format!(
+                "task {id} is in namespace {:?} and stays there; enqueue a new one in {:?}",
+                stored.spec.namespace, spec.namespace
+            ),
+        )
+        .into());
+    }
+    if let Some(name) = spec.name.as_ref().filter(|_| spec.name != stored.spec.name)
+        && let Some(by) = ctx.get(&Key::Name(&spec.namespace, name))?
+    {
+        return Err(Rejection::NameTaken { name: name.clone(), by }.into());
+    }
+    ctx.require_calendars(&spec.namespace, &spec.bounds)
+}
+
+/// Returns the upstream tasks and the required outcome of the new schedule, if the schedule changes.
+fn resolve_new_upstreams(
+    ctx: &ApplyContext<'_>,
+    id: TaskId,
+    status: &TaskStatus,
+    spec: &TaskSpec,
+    reschedule: bool,
+) -> Result<(Vec<TaskId>, RequiredOutcome), HandlerError> {
+    match &spec.schedule {
+        Schedule::After { parents, on, each: _ } if reschedule => {
+            let mut wanted = status.clone();
+            wanted.kind = ScheduleKind::from_schedule(&spec.schedule);
+            wanted.waits_for.clear();
+            ctx.find_upstreams(&mut wanted, parents, *on)?;
+            reject_dependency_cycle(ctx, id, &wanted)?;
+            Ok((wanted.waits_for, wanted.waits_on))
+        }
+        _ => Ok((Vec::new(), RequiredOutcome::default())),
+    }
+}
+
+/// Updates the index of names and labels.
+fn update_name_and_label_indexes(ctx: &mut ApplyContext<'_>, id: TaskId, old: &TaskSpec, new: &TaskSpec) {
+    if old.name != new.name {
+        if let Some(name) = &old.name {
+            ctx.delete(&Key::Name(&old.namespace, name));
+        }
+        if let Some(name) = &new.name {
+            ctx.put(&Key::Name(&new.namespace, name), &id);
+        }
+    }
+    if old.labels != new.labels {
+        for (label, value) in &old.labels {
+            ctx.delete(&Key::Label(&old.namespace, label, value, id));
+        }
+        for (label, value) in &new.labels {
+            ctx.put_key(&Key::Label(&new.namespace, label, value, id));
+        }
+    }
+}
+
+/// Requeues waiting runs according to the new policies and queue. [`limits::LIVE_RUNS_MAX`] limits their number.
+fn requeue_waiting_runs(ctx: &mut ApplyContext<'_>, task: TaskId, status: &TaskStatus) -> Result<(), StorageFault> {
+    for number in status.live.iter().chain(&status.deferred) {
+        let id = RunId::new(task, *number);
+        let old = ctx.listed_run(id)?;
+        if !old.state.is_pending() {
+            continue;
+        }
+        // Leaves the old group first, to free its capacity for other runs or for this one.
+        ctx.set_run(id, Some(&old), None)?;
+        let mut new = old;
+        new.adopt_policy(status);
+        if matches!(new.state, RunState::Pending(Ready | Blocked)) {
+            new.state = ctx.state_for_due_run(status, &new)?;
+        }
+        ctx.set_run(id, None, Some(&new))?;
+    }
+    Ok(())
+}
+
+/// Rejects an update after which tasks would wait for each other forever. New tasks cannot cause this, because no task waits for them yet.
+fn reject_dependency_cycle(ctx: &ApplyContext<'_>, id: TaskId, wanted: &TaskStatus) -> Result<(), HandlerError> {
+    let refuse = |problem: String| HandlerError::from(Rejection::invalid("schedule.after", problem));
+    let mut seen: BTreeSet<TaskId> = BTreeSet::new();
+    let mut open: Vec<TaskId> = wanted.waits_for.clone();
+    while let Some(upstream) = open.pop() {
+        if upstream == id {
+            return Err(refuse(format!("task {id} would wait for itself, directly or through others")));
+        }
+        if !seen.insert(upstream) {
+            continue;
+        }
+        if seen.len() > limits::CYCLE_SEARCH_MAX {
+            let most = limits::CYCLE_SEARCH_MAX;
+            return Err(refuse(format!(
+                "more than {most} tasks would have to end first, too many to check for a cycle; enqueue a new task instead"
+            )));
+        }
+        if let Some(status) = ctx.find_status(upstream)? {
+            open.extend(status.waits_for);
+        }
+    }
+    Ok(())
+}

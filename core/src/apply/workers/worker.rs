@@ -1,0 +1,154 @@
+//! `DrainWorker`, `UndrainWorker` and `ForgetWorker`: stops and resumes the assignment of runs to a worker, and forgets an absent one.
+
+use crate::access::Principal;
+use crate::apply::ctx::{ApplyContext, HandlerError};
+use crate::command::{LeaderHint, Reply};
+use crate::error::{Rejection, StorageFault};
+use crate::ids::SessionId;
+use crate::limits;
+use crate::tables::{Key, keys};
+use crate::workers::session::{AbsentWorker, DrainedWorker, JournalPosition, Session};
+
+/// Drains a worker: it gets no new runs, but finishes its current ones. The drain belongs to the worker's name, so it survives reconnects.
+/// Draining a drained worker changes nothing.
+pub(crate) fn drain(ctx: &mut ApplyContext<'_>, worker: &str, note: &str) -> Result<Reply, HandlerError> {
+    if is_drained(ctx, worker)? {
+        return Ok(Reply::Done);
+    }
+    require_worker(ctx, worker)?;
+    let drained = keys::Drained::prefix().scan(&ctx.staged, limits::DRAINED_WORKERS_MAX)?;
+    if drained.len() >= limits::DRAINED_WORKERS_MAX {
+        return Err(Rejection::invalid(
+            "worker",
+            format!(
+                "{} workers are drained, which is the maximum; undrain workers that no longer exist",
+                drained.len()
+            ),
+        )
+        .into());
+    }
+    let record =
+        DrainedWorker { worker: worker.to_owned(), since: ctx.now(), by: ctx.by.clone(), note: note.to_owned() };
+    ctx.put(&Key::Drained(worker), &record);
+    if let Some(id) = ctx.get(&Key::Worker(worker))?
+        && let Some(session) = ctx.get(&Key::Session(id))?
+    {
+        ctx.free_capacity_of_worker(&session)?;
+    }
+    ctx.update_children_of_worker(worker)?;
+    ctx.emit_effect(LeaderHint::WorkerDrained { worker: worker.to_owned(), drained: true });
+    Ok(Reply::Done)
+}
+
+/// Ends a drain. It also applies to another worker that takes the name.
+pub(crate) fn undrain(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
+    if !is_drained(ctx, worker)? {
+        require_worker(ctx, worker)?;
+        return Ok(Reply::Done);
+    }
+    ctx.delete(&Key::Drained(worker));
+    ctx.update_children_of_worker(worker)?;
+    ctx.emit_effect(LeaderHint::WorkerDrained { worker: worker.to_owned(), drained: false });
+    Ok(Reply::Done)
+}
+
+/// Forgets an absent worker, so that its waiting children are skipped and it gets no others. A drain of its name stays.
+pub(crate) fn forget(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<Reply, HandlerError> {
+    require_worker(ctx, worker)?;
+    if find_absent(ctx, worker)?.is_none() {
+        let expected = "only a worker that is GONE can be forgotten; stop it first";
+        return Err(Rejection::wrong_state(format!("worker {worker:?}"), "in a session", expected).into());
+    }
+    delete_absent(ctx, worker)?;
+    ctx.update_children_of_worker(worker)?;
+    Ok(Reply::Done)
+}
+
+pub(crate) fn find_absent(ctx: &ApplyContext<'_>, worker: &str) -> Result<Option<AbsentWorker>, StorageFault> {
+    ctx.get(&Key::Absent(worker))
+}
+
+/// Remembers a worker whose session has ended. If its token has left too many, the one that has been absent longest is forgotten.
+pub(crate) fn remember_absent(ctx: &mut ApplyContext<'_>, absent: &AbsentWorker) -> Result<(), StorageFault> {
+    let worker = &absent.session.worker;
+    ctx.put(&Key::Absent(worker), absent);
+    let Principal::Token(token) = absent.session.principal else {
+        return Ok(());
+    };
+    ctx.put_key(&Key::AbsentOfToken(token, absent.since, worker));
+    let names = keys::AbsentOfToken::with(token).scan(&ctx.staged, limits::ABSENT_WORKERS_PER_TOKEN_MAX + 1)?;
+    if let Some((key, _)) = names.first().filter(|_| names.len() > limits::ABSENT_WORKERS_PER_TOKEN_MAX) {
+        let (_, _, oldest) = keys::AbsentOfToken::parts(key)?;
+        delete_absent(ctx, oldest)?;
+        ctx.update_children_of_worker(oldest)?;
+    }
+    Ok(())
+}
+
+/// Deletes what is remembered of a worker, if anything. The caller updates its children.
+pub(crate) fn delete_absent(ctx: &mut ApplyContext<'_>, worker: &str) -> Result<(), StorageFault> {
+    let Some(absent) = find_absent(ctx, worker)? else {
+        return Ok(());
+    };
+    ctx.delete(&Key::Absent(worker));
+    if let Principal::Token(token) = absent.session.principal {
+        ctx.delete(&Key::AbsentOfToken(token, absent.since, worker));
+    }
+    Ok(())
+}
+
+/// Whether an operator has drained the worker.
+pub(crate) fn is_drained(ctx: &ApplyContext<'_>, worker: &str) -> Result<bool, StorageFault> {
+    Ok(ctx.get::<DrainedWorker>(&Key::Drained(worker))?.is_some())
+}
+
+/// Rejects unknown worker names, which are usually typing errors.
+fn require_worker(ctx: &ApplyContext<'_>, worker: &str) -> Result<(), HandlerError> {
+    match ctx.get::<SessionId>(&Key::Worker(worker))? {
+        Some(_) => Ok(()),
+        None if find_absent(ctx, worker)?.is_some() => Ok(()),
+        None => Err(Rejection::not_found(format!("worker {worker:?}")).into()),
+    }
+}
+
+/// Returns the reporting session and updates its journal position. Reports can arrive out of order, so a lower position is valid; the same
+/// length with another hash is not.
+pub(crate) fn update_reporting_session(
+    ctx: &mut ApplyContext<'_>,
+    id: SessionId,
+    position: Option<JournalPosition>,
+) -> Result<Session, HandlerError> {
+    let mut session = load_session(ctx, id)?;
+    let (Some(reported), Some(known)) = (position, session.position) else {
+        return Ok(session);
+    };
+    if reported.length >= known.length {
+        if let Err(problem) = check_journal_growth(known, reported) {
+            return Err(Rejection::OtherJournal { worker: session.worker, problem }.into());
+        }
+        if reported.length > known.length {
+            session.position = Some(reported);
+            ctx.put(&Key::Session(id), &session);
+        }
+    }
+    Ok(session)
+}
+
+/// Checks that a journal can have grown from `known` to `reported`.
+pub(crate) fn check_journal_growth(known: JournalPosition, reported: JournalPosition) -> Result<(), String> {
+    if reported.length < known.length {
+        return Err(format!("has {} records, but had {} before", reported.length, known.length));
+    }
+    if reported.length == known.length && reported.head != known.head {
+        return Err(format!("has {} records, but they differ from before", reported.length));
+    }
+    Ok(())
+}
+
+pub(crate) fn load_session(ctx: &ApplyContext<'_>, id: SessionId) -> Result<Session, HandlerError> {
+    let session: Option<Session> = ctx.get(&Key::Session(id))?;
+    let caller = ctx.caller.principal;
+    // A worker can only act on its own session.
+    let own = session.filter(|session| !matches!(caller, Principal::Token(_)) || session.principal == caller);
+    own.ok_or_else(|| Rejection::NoSession { session: id }.into())
+}
