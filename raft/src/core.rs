@@ -3,11 +3,11 @@
 //! Elections, proposals, reads and the peer service each run as tasks with a reference to one [`RaftGroup`]. It holds their handles and
 //! answers simple questions about members and the leader. It has no loop of its own.
 
-use crate::agreement::BootstrapAgreement;
 use crate::error::ProposeError;
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
+use crate::membership::agreement::BootstrapAgreement;
 use crate::net::client::ClientFactory;
 use crate::net::peers::Peers;
 use crate::net::refusals::{LogRateLimiter, RestartedRemovedNodes};

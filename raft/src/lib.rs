@@ -20,7 +20,7 @@
 //! | `log.rs`, `record.rs` | openraft's log storage; the encoding of all that consensus stores |
 //! | `net/` | the peer protocol: who may send, log streams, votes, snapshots |
 //! | `transport/` | the network: TLS on sockets, or that of the simulation |
-//! | `bootstrap.rs`, `agreement.rs`, `join.rs` | creating a cluster; adding, moving and removing members |
+//! | `membership/` | creating a cluster; adding, moving and removing members |
 //! | `enroll.rs` | getting the cluster key |
 //! | `restore.rs` | a new cluster from restored tables |
 //! | `watch.rs`, `transfer.rs` | roles, fatal errors, snapshot and purge triggers; leadership transfer |
@@ -50,16 +50,13 @@
 #![forbid(unsafe_code)]
 #![cfg_attr(test, allow(clippy::unwrap_used, reason = "a test that fails should say where"))]
 
-mod agreement;
-mod bootstrap;
 mod core;
 mod election;
-mod enroll;
 mod error;
 mod fault;
-mod join;
 mod log;
 mod machine;
+mod membership;
 mod net;
 mod options;
 mod proposer;
@@ -79,8 +76,8 @@ mod types;
 mod views;
 mod watch;
 
-pub use enroll::{EnrollError, KeyHolder, enroll};
 pub use error::{FatalError, ProposeError, RaftError};
+pub use membership::enroll::{EnrollError, KeyHolder, enroll};
 pub use options::{
     ApplyFn, Clock, ELECTION_TIMEOUT_MS_DEFAULT, FATAL_EXIT_CODE, FatalHook, HEARTBEAT_MS_DEFAULT, Options,
 };

@@ -2,8 +2,8 @@
 //!
 //! The network, the clock, the random seed and `apply` are options too, so that the simulation can run the real replica with its own.
 
-use crate::enroll::KeyHolder;
 use crate::error::{FatalError, RaftError};
+use crate::membership::enroll::KeyHolder;
 use crate::transport::Network;
 use sched_core::apply::{LogPosition, apply_entry};
 use sched_core::command::{Entry, Outcome};

@@ -4,11 +4,11 @@
 //! their topic, so that callers never see a type of openraft.
 
 use crate::core::{Raft, RaftGroup};
-use crate::election;
 use crate::error::{ProposeError, RaftError};
 use crate::fault::FirstFailureCell;
 use crate::log::Log;
 use crate::machine::StateMachine;
+use crate::membership::{bootstrap, join};
 use crate::net::MESSAGE_BYTES_MAX;
 use crate::net::client::ClientFactory;
 use crate::net::enroll::{EnrollService, TOKEN_BYTES_MAX};
@@ -19,13 +19,12 @@ use crate::net::service::Service;
 use crate::options::Options;
 use crate::proposer::{self, CommandOrigin, ProposalSource, Queue};
 use crate::read_queues::{ReadQueues, ReadReceivers};
-use crate::reads;
 use crate::role::{BootstrapState, Member, Metrics, Role};
 use crate::shared::ApplyPublisher;
 use crate::timers::{ElectionTimers, TIMEOUT_FACTOR_MAX};
 use crate::types::Runtime;
 use crate::views::TablesWithSharedView;
-use crate::{bootstrap, join, transfer, watch as watching};
+use crate::{election, reads, transfer, watch as watching};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::{Config, Instant as _, SnapshotPolicy, StepDownPolicy};
 use parking_lot::Mutex;

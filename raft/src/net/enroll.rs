@@ -1,7 +1,7 @@
 //! `Enter`: gives the cluster key to nodes that do not have it. It is the only call that strangers can make.
 
 use crate::core::{RaftGroup, not_leader_reply};
-use crate::enroll::KeyHolder;
+use crate::membership::enroll::KeyHolder;
 use crate::transport::RemoteEnd;
 use sched_proto::peer::enter_reply::Outcome;
 use sched_proto::peer::{self, ClusterKeys, EnterReply, EnterRequest};

@@ -2,13 +2,14 @@
 
 use super::senders::{check_member, check_sender, request_remote};
 use super::{CALL_TIMEOUT, snapshot, wire};
-use crate::bootstrap::current_agreement;
 use crate::core::{RaftGroup, not_leader_reply, to_leader_hint};
 use crate::error::ProposeError;
 use crate::log::UNAPPLIED_BYTES_MAX;
 use crate::machine::{Snapshot, SnapshotData, to_snapshot_meta};
+use crate::membership::bootstrap::current_agreement;
+use crate::membership::join;
 use crate::transport::RemoteEnd;
-use crate::{election, join, reads};
+use crate::{election, reads};
 use futures::{Stream, StreamExt, future, stream};
 use openraft::async_runtime::watch::WatchReceiver;
 use openraft::errors::Fatal;

@@ -1,7 +1,7 @@
 //! Cluster bootstrap.
 
 use super::support::*;
-use crate::agreement::BootstrapAgreement;
+use crate::membership::agreement::BootstrapAgreement;
 use crate::types::MemberInfo;
 use crate::{BootstrapState, RaftError};
 use sched_storage::{DataDir, Storage};

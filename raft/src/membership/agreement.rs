@@ -1,4 +1,4 @@
-//! The list of initial members that a node stores during the [bootstrap](crate::bootstrap).
+//! The list of initial members that a node stores during the [bootstrap](crate::membership::bootstrap).
 //!
 //! The cluster id is a hash of this list. So two nodes have the same id only if they agree on all members.
 

@@ -9,10 +9,10 @@
 //! that lost its data folder returns with a new node id, which is not in the agreement. It is refused and must join instead. So one list
 //! can never create two clusters.
 
-use crate::agreement::BootstrapAgreement;
 use crate::core::RaftGroup;
 use crate::error::RaftError;
-use crate::join::{self, call_hello};
+use crate::membership::agreement::BootstrapAgreement;
+use crate::membership::join::{self, call_hello};
 use crate::net::wire;
 use crate::role::BootstrapState;
 use crate::types::MemberInfo;
