@@ -4,16 +4,16 @@
 
 use crate::api::{ApiContext, AuthMode, GrpcServices};
 use crate::auth::Authenticator;
-use crate::channels::Channels;
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::counters::Counters;
-use crate::disk::Disk;
-use crate::events::Events;
 use crate::keys::Keys;
 use crate::leader::{self, Leadership};
 use crate::shared::SharedNodeState;
-use crate::watchers::Watchers;
+use crate::shared::connection_pool::Channels;
+use crate::shared::disk::Disk;
+use crate::shared::events::Events;
+use crate::shared::watchers::Watchers;
 use crate::zones::SystemZones;
 use sched_core::LeaderHint;
 use sched_raft::{Channel, Replica};

@@ -4,10 +4,10 @@
 
 use super::changes::key_reused_error;
 use super::{ApiContext, CallerApi, redact};
-use crate::calendar_fetch::{self, FetchedCalendar};
 use crate::leader::disk_guard;
+use crate::schedules::calendar_fetch::{self, FetchedCalendar};
 use crate::shared::StopOnFault;
-use crate::shares::{Pool, QuotaKey};
+use crate::shared::shares::{Pool, QuotaKey};
 use crate::status;
 use crate::status::ApiError;
 use sched_core::Rejection;

@@ -3,8 +3,8 @@
 use super::idempotency::RequestContext;
 use super::reads::{self, complete_task_reply, task_and_status};
 use super::{ApiContext, CallerApi, warnings};
-use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::zones::SystemZones;

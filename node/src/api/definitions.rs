@@ -4,8 +4,8 @@ use super::changes::{TaskSnapshot, key_reused_error, propose_with_retry, task_re
 use super::idempotency::RequestContext;
 use super::submit::jitter_seed;
 use super::{CallerApi, reads, redact, warnings};
-use crate::calendars::CalendarCache;
-use crate::rules::check_task;
+use crate::auth::rules::check_task;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::status::ApiError;

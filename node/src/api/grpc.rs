@@ -6,7 +6,7 @@
 use super::service::Handlers;
 use super::{ApiContext, forwarding};
 use crate::auth;
-use crate::shares::Pool;
+use crate::shared::shares::Pool;
 use axum::Router;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;

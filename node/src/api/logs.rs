@@ -4,7 +4,7 @@ use super::CallerApi;
 use super::reads::find_run;
 use crate::leader::OutputError;
 use crate::shared::StopOnFault;
-use crate::shares::Permit;
+use crate::shared::shares::Permit;
 use crate::{state, status};
 use bytes::Bytes;
 use futures::Stream;

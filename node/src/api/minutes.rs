@@ -4,8 +4,8 @@
 
 use super::timeline::{parse_range, upcoming_occurrences};
 use super::{ApiContext, CallerApi};
-use crate::calendars::CalendarCache;
 use crate::clock::Clock;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;

@@ -4,10 +4,10 @@
 use super::members::wait_for_member_contact;
 use super::{ApiContext, CallerApi, problems};
 use crate::auth::origin::reads_skip_quorum_check;
-use crate::channels::Channel;
 use crate::health::{self, Finding, MemberHealth, Snapshot};
 use crate::leader::health_snapshot;
 use crate::shared::StopOnFault;
+use crate::shared::connection_pool::Channel;
 use crate::state;
 use sched_core::access::Access;
 use sched_core::call::Call;

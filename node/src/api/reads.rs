@@ -4,8 +4,8 @@
 
 use super::{ApiContext, CallerApi, redact, warnings};
 use crate::auth::{Caller, wait_for_revocation};
-use crate::calendars::{CalendarCache, compute_next_occurrence};
 use crate::leader::LeaderTerm;
+use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::zones::SystemZones;

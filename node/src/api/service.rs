@@ -6,7 +6,7 @@ use super::{
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
 use crate::leader::{polls, serve_stream};
-use crate::shares::{Permit, Pool, QuotaKey};
+use crate::shared::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 use futures::stream::BoxStream;
 use sched_core::call::Call;

@@ -2,10 +2,10 @@
 
 use super::idempotency::RequestContext;
 use super::{ApiContext, CallerApi, warnings};
+use crate::auth::rules::check_task;
 use crate::auth::{Caller, origin};
-use crate::calendars::CalendarCache;
 use crate::leader::disk_guard;
-use crate::rules::check_task;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::StopOnFault;
 use crate::status;
 use crate::zones::SystemZones;

@@ -5,7 +5,7 @@ use super::CallerApi;
 use super::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
 use super::reads::{task_to_wire, with_next_occurrence};
 use super::task_filter::Filter;
-use crate::calendars::{CalendarCache, compute_next_occurrence};
+use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY, decode_run_id};
 use crate::status;

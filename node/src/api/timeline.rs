@@ -5,7 +5,7 @@ use super::lists::{SearchLimit, page_size, position_at};
 use super::reads::{optional_task, resolve_task};
 use super::task_filter::Filter;
 use super::task_lists::{INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
-use crate::calendars::CalendarCache;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::zones::SystemZones;

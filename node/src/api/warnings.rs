@@ -2,10 +2,10 @@
 //!
 //! [`advise`] adds the warnings that depend on workers and on the schedule. They need a search, so a submit gets them only on request.
 
-use crate::calendars::{CalendarCache, compute_next_occurrence};
+use crate::keys::secrets::may_send_to;
 use crate::leader::notify::{Endpoint, check_relay};
 use crate::leader::{Leadership, find_secret, may_use_secret};
-use crate::secrets::may_send_to;
+use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
 use crate::shared::{SharedNodeState, StopOnFault};
 use crate::state;
 use sched_core::access::{NamespaceRules, Secret};

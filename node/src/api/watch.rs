@@ -5,9 +5,9 @@
 
 use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_to_wire};
 use super::{CallerApi, task_filter};
-use crate::events::{Change, EventId};
 use crate::shared::StopOnFault;
-use crate::shares::Permit;
+use crate::shared::events::{Change, EventId};
+use crate::shared::shares::Permit;
 use crate::status::ApiError;
 use crate::{state, status};
 use futures::{Stream, StreamExt, stream};

@@ -14,6 +14,8 @@ mod fair_semaphore;
 pub(crate) mod oidc;
 pub(crate) mod origin;
 pub(crate) mod rate_limit;
+pub(crate) mod reporter;
+pub(crate) mod rules;
 mod usage;
 
 use crate::keys::Keys;

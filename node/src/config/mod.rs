@@ -5,6 +5,7 @@
 mod join_token;
 mod memory;
 mod settings;
+pub mod setup;
 
 pub use join_token::JoinToken;
 pub use sched_worker::config::{CommonSettings, ConfigError, LogFormat};

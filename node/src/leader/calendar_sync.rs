@@ -7,9 +7,10 @@
 //! One source is read after the other: none is urgent, and one that hangs delays the others by its timeout. Namespaces take turns.
 
 use super::{LeaderTerm, propose_one};
+use crate::schedules::calendar_fetch;
 use crate::shared::StopOnFault;
-use crate::shares::{QuotaKey, Shares};
-use crate::{calendar_fetch, state};
+use crate::shared::shares::{QuotaKey, Shares};
+use crate::state;
 use sched_core::access::NamespaceRules;
 use sched_core::calendar::{Calendar, CalendarSource, CalendarSpec};
 use sched_core::command::Command;

@@ -5,7 +5,7 @@
 
 use super::{LeaderTerm, propose_one};
 use crate::keys::Keys;
-use crate::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
+use crate::keys::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use sched_core::StorageFault;

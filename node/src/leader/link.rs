@@ -1,6 +1,6 @@
 //! The leader's side of a worker connection: sends messages, and receives output that was asked for.
 
-use crate::shares::{Pool, QuotaKey};
+use crate::shared::shares::{Pool, QuotaKey};
 use parking_lot::Mutex;
 use sched_proto::worker::{OutputChunk, OutputRequest, ToWorker};
 use std::collections::HashMap;

@@ -38,8 +38,7 @@ pub(crate) use link::OutputError;
 pub(crate) use sessions::serve_stream;
 pub(crate) use starts::{find_secret, may_use_secret};
 
-use crate::auth::Authenticator;
-use crate::reporter;
+use crate::auth::{Authenticator, reporter};
 use crate::shared::{SharedNodeState, StopOnFault};
 use parking_lot::Mutex;
 use registry::WorkerRegistry;

@@ -18,8 +18,8 @@ pub(crate) use sender::check_relay;
 
 use super::outbox::{Outbox, OutboxLimits, Route};
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::shared::shares::QuotaKey;
 use crate::shared::{SharedNodeState, StopOnFault, offload};
-use crate::shares::QuotaKey;
 use crate::state;
 use lanes::{Batch, Destination, Lanes};
 use message::Message;

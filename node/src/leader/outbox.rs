@@ -1,9 +1,9 @@
 //! Outgoing requests that wait for their turn: notifications, and pings of runs.
 //!
-//! Each namespace has a [share](crate::shares) of those that wait and of those in flight. Alarms come first, and need no share. A host that
+//! Each namespace has a [share](crate::shared::shares) of those that wait and of those in flight. Alarms come first, and need no share. A host that
 //! hangs delays only the requests of the same namespace to that host.
 
-use crate::shares::{Permit, QuotaKey, Shares};
+use crate::shared::shares::{Permit, QuotaKey, Shares};
 use reqwest::Url;
 use std::collections::{BTreeMap, VecDeque};
 

@@ -11,7 +11,7 @@ mod readers;
 
 use super::{LeaderTerm, Leadership};
 use crate::auth::{Caller, origin};
-use crate::shares::{Permit, Pool, QuotaKey};
+use crate::shared::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 use connection::{Poll, PolledConnection};
 use parking_lot::Mutex;

@@ -4,7 +4,7 @@
 //! records its version, so that the next leader with newer data checks again.
 
 use super::{LeaderTerm, propose_one, propose_until_complete};
-use crate::calendars::CalendarCache;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state::{self, END_KEY};
 use crate::zones::SystemZones;

@@ -3,7 +3,7 @@
 //! It does not poll. Each effect names a range of the index of unmet needs, and a new leader reads all of it once.
 
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
-use crate::calendars::CalendarCache;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state;
 use futures::future::join_all;

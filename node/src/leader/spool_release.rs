@@ -2,7 +2,7 @@
 
 use super::ticker::retry_search_later;
 use super::{LeaderTerm, RETRY_DELAY, propose_one};
-use crate::calendars::CalendarCache;
+use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;

@@ -5,7 +5,7 @@
 
 use super::reports::{Report, ReportKind};
 use super::{LeaderTerm, traces};
-use crate::secrets::{self as sealed, SecretId};
+use crate::keys::secrets::{self as sealed, SecretId};
 use crate::shared::SharedNodeState;
 use crate::state;
 use bytes::Bytes;

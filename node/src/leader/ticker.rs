@@ -8,10 +8,10 @@
 mod turns;
 
 use super::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
-use crate::calendars::CalendarCache;
 use crate::clock::Clock;
 use crate::counters::Counters;
-use crate::recurrences::{RecurrenceCache, SEARCH_RETRY_DELAY_MS};
+use crate::schedules::calendars::CalendarCache;
+use crate::schedules::recurrences::{RecurrenceCache, SEARCH_RETRY_DELAY_MS};
 use crate::shared::{SharedNodeState, StopOnFault, offload};
 use crate::state;
 use crate::zones::SystemZones;

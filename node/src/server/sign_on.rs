@@ -8,7 +8,7 @@ use crate::auth::internal_request;
 use crate::auth::oidc::{self, Challenge, Identity};
 use crate::auth::origin::Connection;
 use crate::auth::rate_limit::RateLimiter;
-use crate::secrets::{self, SecretId};
+use crate::keys::secrets::{self, SecretId};
 use crate::shared::StopOnFault;
 use crate::{state, status};
 use data_encoding::BASE64URL_NOPAD;

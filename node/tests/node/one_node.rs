@@ -432,6 +432,6 @@ async fn queued_tasks_survive_a_restart() {
     assert!(reply.ended);
     assert_eq!(reply.run.unwrap().state(), v1::RunState::Finished);
     node.stop().await;
-    let report = schednode::inspect::inspect_data_folder(&dir.path().join("data")).unwrap();
+    let report = schednode::node::inspect::inspect_data_folder(&dir.path().join("data")).unwrap();
     assert!(report.sound, "{}", report.text);
 }

@@ -9,7 +9,8 @@ mod tokens;
 mod trust;
 
 use super::service::{Handlers, RpcResult, serve};
-use crate::{reporter, status};
+use crate::auth::reporter;
+use crate::status;
 use sched_core::Rejection;
 use sched_core::access::Principal;
 use sched_proto::v1::access_server::Access;

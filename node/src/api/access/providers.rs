@@ -4,7 +4,7 @@ use super::secrets::seal;
 use super::tokens::propose_new_token;
 use crate::api::{ApiContext, CallerApi};
 use crate::auth::oidc;
-use crate::secrets::SecretId;
+use crate::keys::secrets::SecretId;
 use crate::shared::StopOnFault;
 use crate::status::ApiError;
 use crate::{state, status};

@@ -2,7 +2,7 @@
 
 use crate::api::idempotency::RequestContext;
 use crate::api::{ApiContext, CallerApi};
-use crate::secrets::{SecretId, encrypt, key_for_epoch, newest_key};
+use crate::keys::secrets::{SecretId, encrypt, key_for_epoch, newest_key};
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
 use crate::{state, status};
@@ -38,7 +38,7 @@ pub(super) async fn set(api: &CallerApi, mut call: SetSecretRequest) -> Result<S
     let context = api.take_request_key(&mut call)?;
     let hosts = explicit_allow_list_from_wire("hosts", call.hosts)?;
     for host in hosts.iter().filter_map(AllowList::names).flatten() {
-        crate::secrets::parse_host(host)?;
+        crate::keys::secrets::parse_host(host)?;
     }
     let new = NewSecret { namespace: namespace_or_default(call.namespace), name: call.name, value };
     api.caller.access.check_call(Call::SetSecret, Some(&new.namespace))?;

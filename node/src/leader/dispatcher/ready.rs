@@ -4,10 +4,10 @@
 //! deleted entries. A part is read only if it got a run, or if a worker that fits it got a free slot. So parts without a worker cost
 //! nothing.
 //!
-//! The next slot goes to the namespace that has fewest ([`crate::shares`]). Priority and due time order the runs within a namespace.
+//! The next slot goes to the namespace that has fewest ([`crate::shared::shares`]). Priority and due time order the runs within a namespace.
 
 use crate::leader::registry::Slots;
-use crate::shares::{QuotaKey, Standing};
+use crate::shared::shares::{QuotaKey, Standing};
 use crate::state::{self, END_KEY};
 use sched_core::command::AssignItem;
 use sched_core::ids::{RunId, TaskId};

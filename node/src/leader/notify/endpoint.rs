@@ -1,8 +1,8 @@
 //! The URL and format of a receiver.
 
+use crate::auth::rules::check_recipient;
+use crate::keys::secrets::may_send_to;
 use crate::leader::starts::decrypt_secret;
-use crate::rules::check_recipient;
-use crate::secrets::may_send_to;
 use crate::shared::{SharedNodeState, StopOnFault};
 use bytes::Bytes;
 use reqwest::Url;

@@ -3,7 +3,7 @@
 //! A lane has one message under way at a time, through all its attempts. So the end of a problem never overtakes its beginning.
 
 use crate::leader::outbox::Route;
-use crate::shares::{Permit, QuotaKey, Shares};
+use crate::shared::shares::{Permit, QuotaKey, Shares};
 use sched_core::task::NotifyTarget;
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;

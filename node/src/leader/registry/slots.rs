@@ -3,10 +3,10 @@
 //! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue
 //! and load, so a choice does not depend on the number of workers, unless it needs certain labels.
 //!
-//! Each slot counts for the [share](crate::shares) of its run's namespace.
+//! Each slot counts for the [share](crate::shared::shares) of its run's namespace.
 
 use super::{SessionEntry, State};
-use crate::shares::{Permit, QuotaKey, Shares, Standing};
+use crate::shared::shares::{Permit, QuotaKey, Shares, Standing};
 use crate::state;
 use parking_lot::MutexGuard;
 use sched_core::StorageFault;

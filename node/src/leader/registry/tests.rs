@@ -1,5 +1,5 @@
 use super::*;
-use crate::shares::QuotaKey;
+use crate::shared::shares::QuotaKey;
 use sched_core::ids::TaskId;
 use sched_core::tables::MemTables;
 use sched_core::task::Placement;

@@ -3,16 +3,23 @@
 //! The replica, the clock and the keys live as long as the node, and are the lowest layer: nothing here knows the API or the leader's
 //! duties. What lasts only for one term is in `leader`. A storage fault stops the process, because the other members still have sound data.
 
-use crate::channels::Channels;
+pub(crate) mod connection_pool;
+pub(crate) mod consensus;
+pub(crate) mod disk;
+pub(crate) mod events;
+pub(crate) mod shares;
+pub(crate) mod watchers;
+
 use crate::clock::Clock;
 use crate::config::Config;
 use crate::counters::Counters;
-use crate::disk::Disk;
-use crate::events::Events;
 use crate::keys::Keys;
 pub(crate) use crate::offload::offload;
+use crate::shared::connection_pool::Channels;
+use crate::shared::disk::Disk;
+use crate::shared::events::Events;
+use crate::shared::watchers::Watchers;
 use crate::state;
-use crate::watchers::Watchers;
 use crate::zones::SystemZones;
 use sched_core::access::ClusterKeyRecord;
 use sched_core::command::{CommandWithOrigin, Reply};
@@ -59,7 +66,7 @@ pub(crate) struct SharedNodeState {
     /// The StatefulSet of this node, if it runs as a pod.
     pub(crate) stateful_set: OnceLock<Arc<crate::stateful_set::StatefulSet>>,
     /// Measures stalls of the consensus thread. It is unset in the simulation, which has no such thread.
-    pub(crate) holds: OnceLock<Arc<crate::consensus::StallMonitor>>,
+    pub(crate) holds: OnceLock<Arc<crate::shared::consensus::StallMonitor>>,
 }
 
 fn unconfirmed_clock_error() -> Rejection {

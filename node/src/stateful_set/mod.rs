@@ -7,8 +7,10 @@
 //!
 //! A pod with data starts and works without the API of Kubernetes.
 
+pub(crate) mod kubernetes;
+
 use crate::config::{Config, ordinal};
-use crate::kubernetes::Api;
+use crate::stateful_set::kubernetes::Api;
 use crate::voters::VOTERS_MAX;
 use sched_raft::Replica;
 use sched_trust::ClusterKey;

@@ -5,6 +5,7 @@
 
 mod files;
 mod obtain;
+pub(crate) mod secrets;
 
 pub use obtain::KeyError;
 

@@ -13,9 +13,9 @@
 pub(crate) mod store;
 pub(crate) mod task;
 
-use crate::auth::Caller;
+use crate::auth::{Caller, reporter};
 use crate::shared::{SharedNodeState, offload};
-use crate::{reporter, status};
+use crate::status;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt, stream};
 use sched_core::Timestamp;

@@ -4,19 +4,25 @@
 //! them. The order of stopping matters: the worker leaves and leadership is handed over before the ports and the log close. Signals and
 //! exit codes are left to `main`.
 
+pub(crate) mod embedded;
+pub(crate) mod enroll;
+pub mod inspect;
+pub(crate) mod key_upkeep;
+pub mod open_files;
+
 use crate::clock::{self, Clock};
 use crate::config::Config;
-use crate::consensus::ConsensusThread;
-use crate::embedded::EmbeddedWorker;
-use crate::enroll::EnrollmentService;
-use crate::key_upkeep::maintain_keys;
 use crate::keys::{KeyError, Keys};
-use crate::open_files::SocketLimits;
+use crate::node::embedded::EmbeddedWorker;
+use crate::node::enroll::EnrollmentService;
+use crate::node::key_upkeep::maintain_keys;
+use crate::node::open_files::SocketLimits;
+use crate::server;
 use crate::services::Services;
-use crate::shared::SharedNodeState;
+use crate::shared::consensus::ConsensusThread;
+use crate::shared::{SharedNodeState, connection_pool, disk};
 use crate::stateful_set::StatefulSet;
 use crate::zones::SystemZones;
-use crate::{channels, disk, server};
 use futures::FutureExt;
 use sched_core::NodeId;
 use sched_raft::{BootstrapState, Options, RaftError, Replica, Tcp};
@@ -189,7 +195,7 @@ impl Node {
         let listener = async_listener(&config, listeners.client)?;
         let zones = Arc::new(SystemZones::open());
         let own_keys = keys.clone();
-        let connect = move |address: &str| channels::dial(&own_keys, address);
+        let connect = move |address: &str| connection_pool::dial(&own_keys, address);
         let services = Services::start(config, replica, clock, zones, keys, connect);
         let shared = &services.api.shared;
         shared.holds.get_or_init(|| consensus.holds.clone());
