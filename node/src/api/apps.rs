@@ -5,9 +5,9 @@
 
 use super::CallerApi;
 use super::access::secrets::namespace_or_default;
-use super::apply::plan_definition_change;
-use super::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables};
 use super::idempotency::RequestContext;
+use super::tasks::apply::plan_definition_change;
+use super::tasks::changes::{TRIES_ON_CONFLICT_MAX, apply_to_staged_tables};
 use crate::auth::origin;
 use crate::shared::StopOnFault;
 use crate::state;
@@ -36,7 +36,7 @@ const NAMES_MAX: usize = 10 * SUBMIT_MANY_ITEMS_MAX;
 /// Workers of other versions that a reply names.
 const NAMED_WORKERS_MAX: usize = 10;
 
-pub(super) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
+pub(crate) async fn apply_app(api: &CallerApi, mut call: ApplyAppRequest) -> Result<ApplyAppReply, ApiError> {
     call.namespace = namespace_or_default(call.namespace);
     let names = check_and_label_tasks(&mut call)?;
     let mut tries = 1..TRIES_ON_CONFLICT_MAX;

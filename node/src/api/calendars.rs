@@ -2,9 +2,9 @@
 //!
 //! The leader reads the source of a calendar before it accepts the calendar, so the caller learns of a wrong URL.
 
-use super::changes::key_reused_error;
+use super::tasks::changes::key_reused_error;
 use super::{ApiContext, CallerApi, redact};
-use crate::leader::disk_guard;
+use crate::leader::cluster::disk_guard;
 use crate::schedules::calendar_fetch::{self, FetchedCalendar};
 use crate::shared::StopOnFault;
 use crate::shared::shares::{Pool, QuotaKey};
@@ -34,7 +34,7 @@ const CONCURRENT_FETCHES_MAX: usize = 4;
 
 static FETCHES: LazyLock<Pool> = LazyLock::new(|| Pool::new(CONCURRENT_FETCHES_MAX));
 
-pub(super) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result<SetCalendarReply, ApiError> {
+pub(crate) async fn set(api: &CallerApi, mut call: SetCalendarRequest) -> Result<SetCalendarReply, ApiError> {
     disk_guard::reject_if_disks_low(&api.leadership)?;
     let context = api.take_request_key(&mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
@@ -118,7 +118,7 @@ fn visible_source(
     Some(redact::redact_source(access, namespace, to_wire::calendar_source(source, status.as_ref())))
 }
 
-pub(super) async fn delete(api: &CallerApi, mut call: DeleteCalendarRequest) -> Result<DeleteCalendarReply, ApiError> {
+pub(crate) async fn delete(api: &CallerApi, mut call: DeleteCalendarRequest) -> Result<DeleteCalendarReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let command = Command::DeleteCalendar { namespace, name, generation: call.generation };
@@ -126,7 +126,7 @@ pub(super) async fn delete(api: &CallerApi, mut call: DeleteCalendarRequest) -> 
     Ok(DeleteCalendarReply {})
 }
 
-pub(super) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<GetCalendarReply, ApiError> {
+pub(crate) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<GetCalendarReply, ApiError> {
     let (namespace, name) = from_wire::calendar_name(call.namespace, call.name)?;
     let (view, access) = api.read(Call::GetCalendar).await?;
     access.check_call(Call::GetCalendar, Some(&namespace))?;
@@ -145,7 +145,7 @@ pub(super) async fn get(api: &CallerApi, call: GetCalendarRequest) -> Result<Get
     })
 }
 
-pub(super) async fn list(api: &CallerApi, call: ListCalendarsRequest) -> Result<ListCalendarsReply, ApiError> {
+pub(crate) async fn list(api: &CallerApi, call: ListCalendarsRequest) -> Result<ListCalendarsReply, ApiError> {
     // The name is a placeholder; only the namespace is used.
     let (namespace, _) = from_wire::calendar_name(call.namespace, "any".to_owned())?;
     let (view, access) = api.read(Call::ListCalendars).await?;

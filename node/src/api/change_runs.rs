@@ -4,7 +4,8 @@
 //! the others from changing. Its request key is derived from the caller's key and the run, not from its place in the list: a repeated call
 //! may find other runs with its filter, and still changes none twice.
 
-use super::{CallerApi, changes, lists};
+use super::tasks::changes;
+use super::{CallerApi, lists};
 use crate::status::ApiError;
 use futures::{StreamExt as _, stream};
 use sched_core::Rejection;
@@ -17,7 +18,7 @@ use sched_proto::v1::{self, RunChange};
 /// Maximum number of concurrent changes of one call. Concurrent changes share log entries.
 const CONCURRENT_CHANGES_MAX: usize = 64;
 
-pub(super) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) -> Result<v1::ChangeRunsReply, ApiError> {
+pub(crate) async fn change_runs(api: &CallerApi, call: v1::ChangeRunsRequest) -> Result<v1::ChangeRunsReply, ApiError> {
     let change = call.change();
     let v1::ChangeRunsRequest { request: key, resolution, mut runs, filter, .. } = call;
     from_wire::request_key(key.clone())?;

@@ -34,7 +34,7 @@ pub(crate) fn has_one_message(path: &str) -> bool {
 }
 
 /// Admits a call, and has it answered by `service` or by the leader. `calls` limits the short calls of all services together.
-pub(super) async fn dispatch(
+pub(crate) async fn dispatch(
     api: &ApiContext,
     calls: &Arc<Semaphore>,
     request: Request<Body>,

@@ -2,7 +2,7 @@
 
 use super::CallerApi;
 use super::lists::{Page, page_size};
-use super::task_lists::{decode_cursor, encode_cursor};
+use super::tasks::task_lists::{decode_cursor, encode_cursor};
 use crate::shared::StopOnFault;
 use sched_core::StorageFault;
 use sched_core::access::Access;
@@ -12,7 +12,7 @@ use sched_proto::v1::{Group, ListGroupsReply, ListGroupsRequest};
 use tonic::Status;
 
 /// Handles `ListGroups`.
-pub(super) async fn list(api: &CallerApi, call: ListGroupsRequest) -> Result<ListGroupsReply, Status> {
+pub(crate) async fn list(api: &CallerApi, call: ListGroupsRequest) -> Result<ListGroupsReply, Status> {
     let limit = page_size(call.limit)?;
     let (_, after) = decode_cursor(&call.cursor)?;
     let (view, access) = api.read(Call::ListGroups).await?;

@@ -18,14 +18,14 @@ use std::net::IpAddr;
 
 /// Who asks for a change, and under which request key.
 #[derive(Clone, Debug)]
-pub(super) struct RequestContext {
-    pub(super) principal: Principal,
+pub(crate) struct RequestContext {
+    pub(crate) principal: Principal,
     address: Option<IpAddr>,
     trace: Option<TraceContext>,
     /// The request key. If a call has several steps, only the first step has the key.
-    pub(super) key: Option<RequestKey>,
+    pub(crate) key: Option<RequestKey>,
     /// Hash of the request without its key. It detects a key that is reused for a different request.
-    pub(super) content: u64,
+    pub(crate) content: u64,
 }
 
 impl RequestContext {
@@ -33,7 +33,7 @@ impl RequestContext {
     ///
     /// # Errors
     /// The message has no valid request key.
-    pub(super) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
+    pub(crate) fn from_request(caller: &Caller, request: &mut impl Rpc) -> Result<Self, Rejection> {
         let key = from_wire::request_key(request.key_mut().and_then(Option::take))?;
         Ok(Self {
             key: Some(key),
@@ -44,11 +44,11 @@ impl RequestContext {
     }
 
     /// Returns the context of a call whose reply is not remembered.
-    pub(super) fn without_key(caller: &Caller) -> Self {
+    pub(crate) fn without_key(caller: &Caller) -> Self {
         Self { principal: caller.principal, address: caller.address, trace: caller.trace, key: None, content: 0 }
     }
 
-    pub(super) async fn propose(&self, api: &ApiContext, command: Command) -> Result<Reply, ProposeError> {
+    pub(crate) async fn propose(&self, api: &ApiContext, command: Command) -> Result<Reply, ProposeError> {
         api.propose(origin::current(), vec![self.to_proposal_item(command)])
             .await
             .pop()
@@ -56,7 +56,7 @@ impl RequestContext {
     }
 
     /// Returns the stored reply to an earlier call with the same request key.
-    pub(super) fn stored_reply(&self, view: &impl View) -> Option<StoredReply> {
+    pub(crate) fn stored_reply(&self, view: &impl View) -> Option<StoredReply> {
         let key = Key::request(self.key.as_ref()?, self.principal.request_key_owner_id());
         read_record(view, &key).or_stop()
     }
@@ -65,12 +65,12 @@ impl RequestContext {
     ///
     /// # Errors
     /// The key was used for another call, or for other content.
-    pub(super) fn reply_for_repeated_request(&self, view: &impl View, call: Call) -> Result<Option<Reply>, ApiError> {
+    pub(crate) fn reply_for_repeated_request(&self, view: &impl View, call: Call) -> Result<Option<Reply>, ApiError> {
         Ok(self.stored_reply(view).map(|known| known.into_matching_reply(call, self.content)).transpose()?)
     }
 
     /// Returns the command as it is proposed.
-    pub(super) fn to_proposal_item(&self, command: Command) -> CommandWithOrigin {
+    pub(crate) fn to_proposal_item(&self, command: Command) -> CommandWithOrigin {
         CommandWithOrigin {
             request: self.key.clone(),
             content: self.content,

@@ -1,7 +1,7 @@
 //! Paged lists. Each page reads a bounded number of records, however few match the filters or are in a namespace of the caller.
 
 use super::reads::{find_run, optional_task, progress, resolve_task};
-use super::task_filter::Filter;
+use super::tasks::task_filter::Filter;
 use super::{CallerApi, redact};
 use crate::clock::Clock;
 use crate::shared::{StopOnFault, offload};
@@ -27,13 +27,13 @@ use tonic::Status;
 /// Maximum number of records read per page, including filtered ones.
 const READS_PER_PAGE_MAX: usize = 4 * PAGE_ITEMS_MAX as usize;
 /// Maximum size of a page in bytes. Large payloads make pages shorter.
-pub(super) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
+pub(crate) const PAGE_BYTES_MAX: usize = 2 * 1024 * 1024;
 /// Time after which a search returns what it has found.
 const SEARCH_TIME_MAX: Duration = Duration::from_millis(50);
 /// A search reads at least this many non-matching records before it may time out, so that small clusters always get complete pages.
 const SEARCHED_RECORDS_MIN: usize = 256;
 
-pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
+pub(crate) fn page_size(limit: u32) -> Result<usize, Status> {
     match limit {
         0 => Ok(PAGE_ITEMS_DEFAULT as usize),
         n if n <= PAGE_ITEMS_MAX => Ok(n as usize),
@@ -41,7 +41,7 @@ pub(super) fn page_size(limit: u32) -> Result<usize, Status> {
     }
 }
 
-pub(super) fn bad_cursor() -> Status {
+pub(crate) fn bad_cursor() -> Status {
     status::invalid_field("cursor", "invalid; omit it to get the first page")
 }
 
@@ -53,31 +53,31 @@ fn parse_numeric_cursor(cursor: &str) -> Result<Option<u64>, Status> {
 }
 
 /// Reads an instant that may be absent.
-pub(super) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Rejection> {
+pub(crate) fn parse_optional_instant(field: &str, unix_ms: Option<i64>) -> Result<Option<Timestamp>, Rejection> {
     unix_ms.map(|ms| from_wire::instant(field, ms)).transpose()
 }
 
 /// Time limit of a search for records that match a filter.
-pub(super) struct SearchLimit {
+pub(crate) struct SearchLimit {
     clock: Arc<Clock>,
     /// Time since boot.
     until: Duration,
 }
 
 impl SearchLimit {
-    pub(super) fn new(clock: Arc<Clock>) -> Self {
+    pub(crate) fn new(clock: Arc<Clock>) -> Self {
         let until = clock.since_boot() + SEARCH_TIME_MAX;
         Self { clock, until }
     }
 
     /// Whether the search ends, after it has read this number of records without a match.
-    pub(super) fn is_exceeded(&self, searched: usize) -> bool {
+    pub(crate) fn is_exceeded(&self, searched: usize) -> bool {
         searched >= SEARCHED_RECORDS_MIN && self.clock.since_boot() > self.until
     }
 }
 
 /// A page that is being filled.
-pub(super) struct Page<T> {
+pub(crate) struct Page<T> {
     items: Vec<T>,
     bytes: usize,
     limit: usize,
@@ -85,26 +85,26 @@ pub(super) struct Page<T> {
 }
 
 impl<T: prost::Message> Page<T> {
-    pub(super) fn new(limit: usize) -> Self {
+    pub(crate) fn new(limit: usize) -> Self {
         Self { items: Vec::new(), bytes: 0, limit, read: 0 }
     }
 
-    pub(super) fn push(&mut self, item: T) {
+    pub(crate) fn push(&mut self, item: T) {
         self.bytes += item.encoded_len();
         self.items.push(item);
     }
 
     /// Counts a record that was read, whether the page shows it or not.
-    pub(super) fn count_read(&mut self) {
+    pub(crate) fn count_read(&mut self) {
         self.read += 1;
     }
 
-    pub(super) fn into_items(self) -> Vec<T> {
+    pub(crate) fn into_items(self) -> Vec<T> {
         self.items
     }
 
     /// Whether the page ends before the next record.
-    pub(super) fn is_full(&self) -> bool {
+    pub(crate) fn is_full(&self) -> bool {
         self.items.len() >= self.limit || self.bytes >= PAGE_BYTES_MAX || self.read >= READS_PER_PAGE_MAX
     }
 }
@@ -160,7 +160,7 @@ impl RunFilter {
 }
 
 /// Returns the position of the first run that is due at an instant.
-pub(super) fn position_at(due: Timestamp) -> Position {
+pub(crate) fn position_at(due: Timestamp) -> Position {
     let (prefix, _) = keys::Unfinished::all();
     let first = RunId::new(TaskId(0), 0);
     Key::Unfinished(due, first).encode().split_off(prefix.len())
@@ -227,7 +227,7 @@ fn scan_runs_held_by_worker(
     Ok(found)
 }
 
-pub(super) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<ListRunsReply, ApiError> {
+pub(crate) async fn list_runs(api: &CallerApi, call: ListRunsRequest) -> Result<ListRunsReply, ApiError> {
     let limit = page_size(call.limit)?;
     let mut states = Vec::new();
     for number in call.states {
@@ -408,7 +408,7 @@ fn task_info(view: &impl View, id: TaskId, filter: &Filter) -> Result<Option<Run
 
 // ---- spool ----
 
-pub(super) async fn show_spool(api: &CallerApi, call: ShowSpoolRequest) -> Result<ShowSpoolReply, Status> {
+pub(crate) async fn show_spool(api: &CallerApi, call: ShowSpoolRequest) -> Result<ShowSpoolReply, Status> {
     let limit = page_size(call.limit)?;
     let first = parse_numeric_cursor(&call.cursor)?.unwrap_or(0);
     let (view, access) = api.read(Call::ShowSpool).await?;
@@ -439,7 +439,7 @@ fn spool_page(view: &impl View, access: &Access, first: u64, limit: usize) -> Re
 }
 
 #[cfg(test)]
-pub(super) mod tests {
+pub(crate) mod tests {
     use super::*;
     use crate::testing::session_open_command;
     use sched_core::access::{AllowList, Principal, Rights, Role};

@@ -41,7 +41,7 @@ const BUFFERED_CHUNKS_MAX: usize = 4;
 type Sender = mpsc::Sender<Result<LogsChunk, Status>>;
 
 /// Reads the output of an attempt. `permit` is held until the reader or the output ends.
-pub(super) async fn stream_attempt_output(
+pub(crate) async fn stream_attempt_output(
     api: CallerApi,
     call: LogsRequest,
     permit: Permit,

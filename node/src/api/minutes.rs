@@ -57,7 +57,7 @@ struct ExpectedStarts {
 }
 
 /// Handles `Minutes`.
-pub(super) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) -> Result<MinutesReply, Status> {
+pub(crate) async fn list_minute_totals(api: &CallerApi, call: MinutesRequest) -> Result<MinutesReply, Status> {
     let (from, to) = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let (view, _) = api.read(Call::Minutes).await?;
     let past = read_past_minutes(&view, from, to).or_stop();

@@ -5,36 +5,24 @@
 //! calls, so each rule exists once. Whether a command takes effect is not decided here, but in `apply`.
 
 mod access;
-mod apply;
 mod apps;
 mod calendars;
 mod change_runs;
-mod changes;
-mod channels;
-mod check;
-mod definitions;
+pub(crate) mod cluster;
 mod forwarding;
 mod groups;
 mod grpc;
 mod idempotency;
 mod lists;
 mod logs;
-mod maintenance;
-mod members;
 mod minutes;
-mod overview;
-mod problems;
 mod queues;
 mod reads;
 mod redact;
 mod service;
-mod submit;
-mod task_filter;
-mod task_lists;
+pub(crate) mod tasks;
 mod timeline;
-mod warnings;
 mod watch;
-mod workers;
 
 pub(crate) use forwarding::has_one_message;
 pub(crate) use grpc::{AuthMode, GrpcServices, Service};
@@ -83,7 +71,7 @@ impl Deref for ApiContext {
 }
 
 /// The API as one authenticated caller uses it, for one call. It dereferences to the [`ApiContext`].
-struct CallerApi {
+pub(crate) struct CallerApi {
     api: Arc<ApiContext>,
     caller: Caller,
 }

@@ -2,10 +2,10 @@
 
 use super::CallerApi;
 use super::access::secrets::namespace_or_default;
-use super::changes::propose_in_steps;
 use super::lists::page_size;
-use super::task_filter::Filter;
-use super::task_lists::{decode_cursor, encode_cursor};
+use super::tasks::changes::propose_in_steps;
+use super::tasks::task_filter::Filter;
+use super::tasks::task_lists::{decode_cursor, encode_cursor};
 use crate::shared::{StopOnFault, offload};
 use crate::state;
 use crate::status::ApiError;
@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use tonic::Status;
 
 /// Handles `ListQueues`.
-pub(super) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<ListQueuesReply, Status> {
+pub(crate) async fn list(api: &CallerApi, call: ListQueuesRequest) -> Result<ListQueuesReply, Status> {
     let (limit, (_, after)) = (page_size(call.limit)?, decode_cursor(&call.cursor)?);
     let filter = Filter::new(call.namespace, BTreeMap::new(), "")?;
     let (view, access) = api.read(Call::ListQueues).await?;
@@ -100,7 +100,7 @@ fn oldest_due_times(view: &impl View) -> Result<BTreeMap<Vec<u8>, i64>, StorageF
 }
 
 /// Handles `SettleQueue`. Only the first step has the request key.
-pub(super) async fn settle(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
+pub(crate) async fn settle(api: &CallerApi, mut call: SettleQueueRequest) -> Result<SettleQueueReply, ApiError> {
     let context = api.take_request_key(&mut call)?;
     let namespace = namespace_or_default(call.namespace);
     validate::validate_name("namespace", &namespace)?;

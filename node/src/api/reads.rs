@@ -2,7 +2,8 @@
 //!
 //! The caller's rights are read from the same tables as the reply. Tasks and runs of other namespaces look like ones that do not exist.
 
-use super::{ApiContext, CallerApi, redact, warnings};
+use super::tasks::warnings;
+use super::{ApiContext, CallerApi, redact};
 use crate::auth::{Caller, wait_for_revocation};
 use crate::leader::LeaderTerm;
 use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
@@ -39,7 +40,7 @@ use tonic::Status;
 const EXPLAINED_RUNS_MAX: usize = 10;
 
 /// Returns the id of an existing task that is given by id or name.
-pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
+pub(crate) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) -> Result<TaskId, Status> {
     if let TaskRef::Name { namespace, .. } = task {
         access.check_call(Call::GetTask, Some(namespace)).map_err(|e| status::from_reject(&e))?;
     }
@@ -51,14 +52,14 @@ pub(super) fn resolve_task(view: &impl View, access: &Access, task: &TaskRef) ->
     found.filter(sees).ok_or_else(|| status::from_reject(&Rejection::unknown_task(task)))
 }
 
-pub(super) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
+pub(crate) fn task_and_status(view: &impl View, id: TaskId) -> Result<(Task, TaskStatus), Status> {
     let task = state::task(view, id).or_stop();
     let status = state::read_task_status(view, id).or_stop();
     task.zip(status).ok_or_else(|| status::not_found(format!("task {id}")))
 }
 
 /// Returns a task in wire form as the caller may see it, with a flag for whether its runs are waiting.
-pub(super) fn task_to_wire(
+pub(crate) fn task_to_wire(
     view: &impl View,
     access: &Access,
     id: TaskId,
@@ -71,13 +72,13 @@ pub(super) fn task_to_wire(
 }
 
 /// Returns a run, or a "not found" error.
-pub(super) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<Run, Status> {
+pub(crate) fn find_run(view: &impl View, access: &Access, id: RunId) -> Result<Run, Status> {
     let run = state::read_run(view, id).or_stop();
     run.filter(|run| access.can_access_task(view, &run.namespace, id.task).or_stop())
         .ok_or_else(|| status::not_found(format!("run {id}")))
 }
 
-pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
+pub(crate) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::Run {
     let task = state::task(view, run.id.task).or_stop();
     let status = state::read_task_status(view, run.id.task).or_stop();
     let task = task.map(|task| RunTaskInfo::from(&task.spec)).unwrap_or_default();
@@ -89,7 +90,7 @@ pub(super) fn run_to_wire(view: &impl View, access: &Access, run: &Run) -> v1::R
 }
 
 /// Returns a run in wire form. If its worker is silent or absent, its reason says since when. It links to the runs that it needs.
-pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
+pub(crate) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskInfo) -> v1::Run {
     let mut shown = to_wire::run(run, task);
     shown.needs = needed_runs(view, run).or_stop().into_iter().map(to_wire::run_id).collect();
     let session = run.state.current_attempt_and_session().and_then(|(_, id)| state::session(view, id).or_stop());
@@ -105,12 +106,12 @@ pub(super) fn run_with_contact_note(view: &impl View, run: &Run, task: &RunTaskI
 }
 
 /// Returns the latest progress of the current attempt, if this node leads.
-pub(super) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progress> {
+pub(crate) fn progress(term: Option<&LeaderTerm>, run: &Run) -> Option<v1::Progress> {
     let (token, session) = run.state.current_attempt_and_session()?;
     term?.registry.progress(run.id, token, session)
 }
 
-pub(super) async fn get_task(api: &CallerApi, call: GetTaskRequest) -> Result<GetTaskReply, ApiError> {
+pub(crate) async fn get_task(api: &CallerApi, call: GetTaskRequest) -> Result<GetTaskReply, ApiError> {
     let task = from_wire::task_ref(call.task)?;
     let (view, access) = api.read(Call::GetTask).await?;
     let id = resolve_task(&view, &access, &task)?;
@@ -127,7 +128,7 @@ pub(super) async fn get_task(api: &CallerApi, call: GetTaskRequest) -> Result<Ge
     Ok(GetTaskReply { task: Some(with_next_occurrence(task, ahead)), ledger })
 }
 
-pub(super) async fn list_outcomes(
+pub(crate) async fn list_outcomes(
     api: &CallerApi,
     call: v1::ListOutcomesRequest,
 ) -> Result<v1::ListOutcomesReply, ApiError> {
@@ -143,7 +144,7 @@ pub(super) async fn list_outcomes(
     })
 }
 
-pub(super) async fn get_run(api: &CallerApi, call: GetRunRequest) -> Result<GetRunReply, ApiError> {
+pub(crate) async fn get_run(api: &CallerApi, call: GetRunRequest) -> Result<GetRunReply, ApiError> {
     let id = from_wire::run_id(call.run)?;
     let (view, access) = api.read(Call::GetRun).await?;
     let run = find_run(&view, &access, id)?;
@@ -155,7 +156,7 @@ pub(super) async fn get_run(api: &CallerApi, call: GetRunRequest) -> Result<GetR
     })
 }
 
-pub(super) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -> Result<ExplainReply, ApiError> {
+pub(crate) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -> Result<ExplainReply, ApiError> {
     let (view, access) = api.read(Call::Explain).await?;
     let (mut lines, runs) = match call.subject {
         Some(explain_request::Subject::Task(task)) => {
@@ -187,7 +188,7 @@ pub(super) async fn explain_task_or_run(api: &CallerApi, call: ExplainRequest) -
 }
 
 /// Reads a task with its next occurrence, taking its pause and calendars into account. This searches the schedule, so it blocks.
-pub(super) fn read_task_with_next_occurrence(
+pub(crate) fn read_task_with_next_occurrence(
     view: &impl View,
     zones: &SystemZones,
     access: &Access,
@@ -206,7 +207,7 @@ async fn load_next_occurrence(api: &ApiContext, id: TaskId) -> Result<NextOccurr
 }
 
 /// Adds to a task how its pause and calendars affect its next occurrence.
-pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFacts) -> v1::Task {
+pub(crate) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFacts) -> v1::Task {
     if let Some(next) = ahead.after_pause {
         task.next_run = Some(to_wire::next_run(next));
     }
@@ -220,7 +221,7 @@ pub(super) fn with_next_occurrence(mut task: v1::Task, ahead: NextOccurrenceFact
 }
 
 /// Completes the reply to a change with the task's time zone, and with the effect of its pause and calendars on the next run.
-pub(super) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
+pub(crate) async fn complete_task_reply(api: &CallerApi, reply: TaskReply) -> TaskReply {
     let (view, zones, access, id) =
         (api.replica.view(), api.zones.clone(), api.caller.access.clone(), TaskId(reply.id));
     // The task was changed, even if it is gone by now.
@@ -238,7 +239,7 @@ enum WaitTarget {
     Run(RunId),
 }
 
-pub(super) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> Result<WaitReply, ApiError> {
+pub(crate) async fn wait_for_task_or_run(api: &CallerApi, call: WaitRequest) -> Result<WaitReply, ApiError> {
     if call.timeout_ms > WAIT_MS_MAX {
         return Err(status::invalid_field(
             "timeout_ms",
@@ -305,6 +306,6 @@ fn build_wait_reply(view: &impl View, caller: &Caller, subject: WaitTarget) -> R
     }
 }
 
-pub(super) fn optional_task(task: Option<v1::TaskRef>) -> Result<Option<TaskRef>, Rejection> {
+pub(crate) fn optional_task(task: Option<v1::TaskRef>) -> Result<Option<TaskRef>, Rejection> {
     task.is_some().then(|| from_wire::task_ref(task)).transpose()
 }

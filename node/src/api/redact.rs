@@ -5,13 +5,13 @@ use sched_proto::redact::{REDACTED_VALUE, redact, redact_text};
 use sched_proto::v1;
 
 /// Returns a task as the caller may see it.
-pub(super) fn redact_task(access: &Access, mut task: v1::Task) -> v1::Task {
+pub(crate) fn redact_task(access: &Access, mut task: v1::Task) -> v1::Task {
     task.spec = task.spec.map(|spec| redact_spec(access, spec));
     task
 }
 
 /// Returns a definition as the caller may see it.
-pub(super) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSpec {
+pub(crate) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSpec {
     if !access.rights.can_read_sensitive_values(&spec.namespace) {
         redact(&mut spec);
     }
@@ -19,7 +19,7 @@ pub(super) fn redact_spec(access: &Access, mut spec: v1::TaskSpec) -> v1::TaskSp
 }
 
 /// Returns a run as the caller may see it. Its parameters can be secret, like the other inputs of a task.
-pub(super) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
+pub(crate) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> v1::Run {
     if !access.rights.has_role(Role::Runner, namespace, run.task_name.as_deref()) {
         run.params.iter_mut().for_each(|param| redact_text(&mut param.value));
     }
@@ -27,12 +27,12 @@ pub(super) fn redact_run(access: &Access, namespace: &str, mut run: v1::Run) -> 
 }
 
 /// Returns the result of a run as the caller may see it. Results are hidden like inputs, because they are the input of downstream runs.
-pub(super) fn redact_result(access: &Access, namespace: &str, result: Vec<u8>) -> Vec<u8> {
+pub(crate) fn redact_result(access: &Access, namespace: &str, result: Vec<u8>) -> Vec<u8> {
     if result.is_empty() || access.rights.can_read_sensitive_values(namespace) { result } else { REDACTED_VALUE.into() }
 }
 
 /// Returns the source of a calendar as the caller may see it. The URL of a private calendar is enough to read it.
-pub(super) fn redact_source(access: &Access, namespace: &str, mut source: v1::CalendarSource) -> v1::CalendarSource {
+pub(crate) fn redact_source(access: &Access, namespace: &str, mut source: v1::CalendarSource) -> v1::CalendarSource {
     if !access.rights.can_read_sensitive_values(namespace) {
         redact_text(&mut source.url);
     }

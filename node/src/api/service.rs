@@ -1,11 +1,13 @@
 //! The gRPC services for clients and workers. Each call delegates to a function in a neighbouring module.
 
+use super::cluster::{channels, check, members, overview, problems, workers};
+use super::tasks::{apply, changes, definitions, submit, task_lists};
 use super::{
-    ApiContext, CallerApi, apply, apps, calendars, change_runs, changes, channels, check, definitions, groups, lists,
-    logs, members, minutes, overview, problems, queues, reads, submit, task_lists, timeline, watch, workers,
+    ApiContext, CallerApi, apps, calendars, change_runs, groups, lists, logs, minutes, queues, reads, timeline, watch,
 };
 use crate::auth::{end_stream_on_revocation, origin, split_request};
-use crate::leader::{polls, serve_stream};
+use crate::leader::serve_stream;
+use crate::leader::workers::polls;
 use crate::shared::shares::{Permit, Pool, QuotaKey};
 use crate::status;
 use futures::stream::BoxStream;
@@ -21,23 +23,23 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status, Streaming};
 
 /// Implements the gRPC services for clients and workers. Calls arrive here after leader forwarding.
-pub(super) struct Handlers {
-    pub(super) api: Arc<ApiContext>,
+pub(crate) struct Handlers {
+    pub(crate) api: Arc<ApiContext>,
     /// Limits the calls that last as long as the caller wants.
-    pub(super) long: Pool,
+    pub(crate) long: Pool,
     /// Allows one backup at a time, because each keeps files on disk that the tables no longer need.
-    pub(super) backups: Arc<Semaphore>,
+    pub(crate) backups: Arc<Semaphore>,
 }
 
 impl Handlers {
     /// Splits a request into the API for its caller, and its message.
-    pub(super) fn split<T>(&self, request: Request<T>) -> Result<(CallerApi, T), Status> {
+    pub(crate) fn split<T>(&self, request: Request<T>) -> Result<(CallerApi, T), Status> {
         let (caller, message) = split_request(request)?;
         Ok((CallerApi { api: self.api.clone(), caller }, message))
     }
 
     /// Admits a call that lasts as long as the caller wants. Each token has a share.
-    pub(super) fn admit_long_call(&self) -> Result<Permit, Status> {
+    pub(crate) fn admit_long_call(&self) -> Result<Permit, Status> {
         self.long.try_take(QuotaKey(origin::current().0)).ok_or_else(|| {
             self.api.counters.overloaded.add(1);
             status::overloaded("too many waiting or streaming calls are in progress on this node", 1000)
@@ -45,7 +47,7 @@ impl Handlers {
     }
 }
 
-pub(super) type RpcResult<T> = Result<Response<T>, Status>;
+pub(crate) type RpcResult<T> = Result<Response<T>, Status>;
 
 /// Defines a service. A row is a call that one function answers: `call(Request) = function;`. All other calls follow in full.
 macro_rules! serve {
@@ -63,7 +65,7 @@ macro_rules! serve {
         }
     };
 }
-pub(super) use serve;
+pub(crate) use serve;
 
 serve! {
     Scheduler for Handlers {

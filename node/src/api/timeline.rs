@@ -3,8 +3,8 @@
 use super::CallerApi;
 use super::lists::{SearchLimit, page_size, position_at};
 use super::reads::{optional_task, resolve_task};
-use super::task_filter::Filter;
-use super::task_lists::{INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
+use super::tasks::task_filter::Filter;
+use super::tasks::task_lists::{INDEX_PAGE_SIZE, decode_cursor, encode_cursor, find_by_name_prefix};
 use crate::schedules::calendars::CalendarCache;
 use crate::shared::{StopOnFault, offload};
 use crate::status::ApiError;
@@ -36,7 +36,7 @@ const RUNS_AND_OCCURRENCES_PER_TASK_MAX: usize = 60;
 ///
 /// # Errors
 /// The range is empty or too long.
-pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), ApiError> {
+pub(crate) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timestamp, Timestamp), ApiError> {
     let (from, to) = (from_wire::instant("from", from_unix_ms)?, from_wire::instant("to", to_unix_ms)?);
     match to.millis_since(from) {
         1..=RANGE_MS_MAX => Ok((from, to)),
@@ -49,7 +49,7 @@ pub(super) fn parse_range(from_unix_ms: i64, to_unix_ms: i64) -> Result<(Timesta
 }
 
 /// Handles `Timeline`.
-pub(super) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Result<TimelineReply, ApiError> {
+pub(crate) async fn read_timeline(api: &CallerApi, call: TimelineRequest) -> Result<TimelineReply, ApiError> {
     let range = parse_range(call.from_unix_ms, call.to_unix_ms)?;
     let limit = page_size(call.limit)?;
     let task = optional_task(call.task)?;
@@ -289,7 +289,7 @@ fn build_reply(
 
 /// Returns the occurrences of a task in a range that no calendar closes, and whether there are more than `most`. A schedule that cannot be
 /// compiled, for example because its time zone is missing, has none.
-pub(super) fn upcoming_occurrences(
+pub(crate) fn upcoming_occurrences(
     zones: &SystemZones,
     calendars: &Calendars,
     task: &Task,

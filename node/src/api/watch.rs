@@ -3,8 +3,9 @@
 //! An event names what has changed, and the record is read when the event is sent. So a watcher always gets the newest state, and several
 //! changes of one record may show the same.
 
+use super::CallerApi;
 use super::reads::{find_run, optional_task, resolve_task, run_to_wire, task_to_wire};
-use super::{CallerApi, task_filter};
+use super::tasks::task_filter;
 use crate::shared::StopOnFault;
 use crate::shared::events::{Change, EventId};
 use crate::shared::shares::Permit;
@@ -51,7 +52,7 @@ struct Watcher {
 }
 
 /// Returns the events after the one that the caller has. `permit` is held until the stream ends.
-pub(super) async fn stream_events(
+pub(crate) async fn stream_events(
     api: CallerApi,
     call: WatchRequest,
     permit: Permit,

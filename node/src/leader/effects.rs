@@ -1,8 +1,8 @@
 //! Forwards the effects of applied commands: wake-ups to the duties, starts and kills to the workers.
 
 use super::LeaderTerm;
-use super::link::Link;
-use super::starts::AssignedAttempt;
+use super::workers::link::Link;
+use super::workers::starts::AssignedAttempt;
 use crate::shared::StopOnFault;
 use crate::state;
 use prost::Message as _;
@@ -20,7 +20,7 @@ use tokio::sync::broadcast::{Receiver, error::RecvError};
 const MESSAGE_PART_BYTES_MAX: usize = 1024 * 1024;
 
 /// Forwards effects until the term ends.
-pub(super) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
+pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     loop {
         match effects.recv().await {
             Ok(batch) => forward_effects(&term, &batch).or_stop(),
@@ -99,7 +99,7 @@ fn forward_effects(term: &LeaderTerm, batch: &[LeaderHint]) -> Result<(), Storag
 }
 
 /// Splits starts and kills into messages far below the size limit, however large the tasks are.
-pub(super) fn send_in_parts(link: &Link, message: ToWorker) {
+pub(crate) fn send_in_parts(link: &Link, message: ToWorker) {
     let ToWorker { runs, kills, .. } = message;
     let (mut part, mut bytes) = (ToWorker::default(), 0);
     for run in runs {
@@ -129,7 +129,7 @@ fn resend_assigned_runs(term: &LeaderTerm) -> Result<(), StorageFault> {
 }
 
 /// Returns the starts and kills for all runs of a session, except for those that its worker `knows`.
-pub(super) fn assigned_runs_message(
+pub(crate) fn assigned_runs_message(
     term: &LeaderTerm,
     view: &impl View,
     session: SessionId,

@@ -3,49 +3,28 @@
 //! [`supervise_leader_jobs`] owns all duties. It stops those of one term before it starts the next. What a duty holds lives in its
 //! [`LeaderTerm`], so late work from an old term cannot affect a newer one. A new leader can rebuild all of it from the tables.
 
-mod calendar_sync;
-pub(crate) mod clocks;
-pub(crate) mod disk_guard;
-mod dispatcher;
+pub(crate) mod alerts;
+pub(crate) mod cluster;
 mod effects;
-mod expander;
-pub(crate) mod health_snapshot;
-mod janitor;
-mod keys;
-mod leases;
-mod link;
-mod membership;
-mod minute_tick;
-mod monitor_pings;
-pub(crate) mod notify;
-mod outbox;
-pub(crate) mod polls;
-mod problems;
-mod quorum;
-mod refresh;
-pub(crate) mod registry;
-mod releaser;
-mod reports;
-mod sessions;
-mod spool_release;
-mod starts;
-mod ticker;
+pub(crate) mod scheduling;
 mod traces;
-pub(crate) mod upgrade;
+pub(crate) mod workers;
 
-pub(crate) use keys::reencrypt_secrets;
-pub(crate) use link::OutputError;
-pub(crate) use sessions::serve_stream;
-pub(crate) use starts::{find_secret, may_use_secret};
+pub(crate) use cluster::keys::reencrypt_secrets;
+pub(crate) use workers::link::OutputError;
+pub(crate) use workers::sessions::serve_stream;
+pub(crate) use workers::starts::{find_secret, may_use_secret};
 
 use crate::auth::{Authenticator, reporter};
 use crate::shared::{SharedNodeState, StopOnFault};
+use alerts::{monitor_pings, notify, problems, quorum};
+use cluster::{clocks, disk_guard, keys, membership, upgrade};
 use parking_lot::Mutex;
-use registry::WorkerRegistry;
 use sched_core::Timestamp;
 use sched_core::command::{Command, CommandWithOrigin, Reply};
 use sched_proto::v1::{Node, ReplicaState, WorkerFault};
 use sched_raft::ProposeError;
+use scheduling::{calendar_sync, dispatcher, expander, janitor, minute_tick, refresh, releaser, spool_release, ticker};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Deref;
 use std::sync::Arc;
@@ -56,6 +35,8 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
+use workers::registry::WorkerRegistry;
+use workers::{leases, polls, reports};
 
 /// Timeout for handing over leadership.
 const HAND_OVER_TIMEOUT: Duration = Duration::from_secs(2);

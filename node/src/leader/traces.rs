@@ -42,7 +42,7 @@ fn span_contexts(cluster: &str, run: &Run, task: &Task) -> SpanContexts {
 }
 
 /// Returns the trace context for the attempts of a run. Without a collector, the caller's context is passed on as it is.
-pub(super) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &Task) -> Option<TraceContext> {
+pub(crate) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &Task) -> Option<TraceContext> {
     if shared.tracer.is_enabled() {
         Some(span_contexts(&shared.cluster_id(), run, task).own)
     } else {
@@ -51,7 +51,7 @@ pub(super) fn attempt_trace_context(shared: &SharedNodeState, run: &Run, task: &
 }
 
 /// Records the spans of runs that end, until the term ends.
-pub(super) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
+pub(crate) async fn run(term: Arc<LeaderTerm>, mut effects: Receiver<Arc<[LeaderHint]>>) {
     if !term.tracer.is_enabled() {
         drop(effects);
         return std::future::pending().await;

@@ -4,7 +4,7 @@
 mod audit;
 mod namespaces;
 mod providers;
-pub(super) mod secrets;
+pub(crate) mod secrets;
 mod tokens;
 mod trust;
 

@@ -1,8 +1,8 @@
 //! Access tokens. The caller makes the secret of a token and sends only its hash.
 
-use crate::api::changes::key_reused_error;
 use crate::api::idempotency::RequestContext;
 use crate::api::lists::page_size;
+use crate::api::tasks::changes::key_reused_error;
 use crate::api::{ApiContext, CallerApi};
 use crate::shared::StopOnFault;
 use crate::status::ApiError;

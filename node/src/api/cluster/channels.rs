@@ -1,0 +1,87 @@
+//! Channels of notifications. No call returns their addresses.
+
+use crate::api::access::secrets::{self, NewSecret};
+use crate::api::{ApiContext, CallerApi};
+use crate::leader::alerts::notify::{Endpoint, check_relay, send_test};
+use crate::shared::StopOnFault;
+use crate::status::{self, ApiError};
+use sched_core::Rejection;
+use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format, check_name};
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::call::Call;
+use sched_core::command::{AccessChange, Command};
+use sched_core::config::Config;
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::tables::View;
+use sched_proto::v1;
+
+pub(crate) async fn set(api: &CallerApi, mut call: v1::SetChannelRequest) -> Result<v1::Channel, ApiError> {
+    // Take the URL out before the request is hashed: the hash is stored, and would help to guess the URL.
+    let address = std::mem::take(&mut call.address);
+    let context = api.take_request_key(&mut call)?;
+    api.caller.access.check_call(Call::SetChannel, None)?;
+    let format = (!call.format.is_empty()).then(|| call.format.parse()).transpose();
+    let format = format.map_err(|problem: String| Rejection::invalid("format", problem))?;
+    let endpoint = check_endpoint(api, &address, format).map_err(|problem| Rejection::invalid("address", problem))?;
+    let new = NewSecret { namespace: ADDRESS_NAMESPACE.to_owned(), name: call.name, value: address.into() };
+    let change = |version, address| AccessChange::SetChannel {
+        name: new.name.clone(),
+        format: endpoint.format,
+        destination: endpoint.destination(),
+        version,
+        address,
+    };
+    secrets::store(api, context, Call::SetChannel, &new, change).await?;
+    let view = api.replica.view();
+    Ok(to_wire(&view, find(&view, &new.name)?))
+}
+
+/// Checks all that can be known without sending a message.
+fn check_endpoint(api: &ApiContext, address: &str, format: Option<Format>) -> Result<Endpoint, String> {
+    let endpoint = Endpoint::parse(address, format)?;
+    if endpoint.format == Format::Mail {
+        check_relay(&api.mail_options())?;
+    }
+    endpoint.with_secrets(api, &api.replica.view(), DEFAULT_NAMESPACE)
+}
+
+pub(crate) async fn delete(
+    api: &CallerApi,
+    mut call: v1::DeleteChannelRequest,
+) -> Result<v1::DeleteChannelReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    check_name(&call.name).map_err(|problem| Rejection::invalid("name", problem))?;
+    let delete = AccessChange::DeleteChannel { name: call.name };
+    context.propose(api, Command::Access(Box::new(delete))).await?;
+    Ok(v1::DeleteChannelReply {})
+}
+
+pub(crate) async fn test(api: &CallerApi, call: v1::TestChannelRequest) -> Result<v1::TestChannelReply, ApiError> {
+    api.read_barrier().await?;
+    let access = api.caller.authorize(&api.replica.view(), Call::TestChannel)?;
+    let channel = find(&api.replica.view(), &call.name)?;
+    let answer = send_test(api, &channel, &access.name).await;
+    Ok(v1::TestChannelReply { accepted: answer.is_ok(), answer: answer.unwrap_or_else(|refusal| refusal) })
+}
+
+pub(crate) async fn list(api: &CallerApi, _: v1::ListChannelsRequest) -> Result<v1::ListChannelsReply, ApiError> {
+    let (view, _) = api.read(Call::ListChannels).await?;
+    let channels = Channel::read_all(&view).or_stop().into_iter();
+    Ok(v1::ListChannelsReply { channels: channels.map(|channel| to_wire(&view, channel)).collect() })
+}
+
+fn find(view: &impl View, name: &str) -> Result<Channel, ApiError> {
+    check_name(name).map_err(|problem| Rejection::invalid("name", problem))?;
+    Ok(Channel::read(view, name).or_stop().ok_or_else(|| status::not_found(format!("channel {name:?}")))?)
+}
+
+fn to_wire(view: &impl View, channel: Channel) -> v1::Channel {
+    let problem = Problem::read(view, &ProblemId::new(ProblemKind::Undelivered, "", &channel.name)).or_stop();
+    v1::Channel {
+        is_default: Config::read(view).or_stop().default_channels().contains(&channel.name),
+        problem: problem.map(|problem| problem.report.message()).unwrap_or_default(),
+        name: channel.name,
+        format: channel.format.as_str().to_owned(),
+        destination: channel.destination,
+    }
+}

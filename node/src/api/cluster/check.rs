@@ -1,0 +1,369 @@
+//! Checks the cluster for problems and says how to fix them: the findings of [`crate::health`], and scans that are too expensive to repeat.
+
+use super::members::wait_for_member_contact;
+use super::overview::{forwarded_request, remote_leader_client};
+use super::problems;
+use crate::api::{ApiContext, CallerApi};
+use crate::health::{self, Snapshot};
+use crate::leader::cluster::{clocks, health_snapshot};
+use crate::shared::{StopOnFault, offload};
+use crate::state::{self, END_KEY};
+use crate::status;
+use sched_core::access::Access;
+use sched_core::calendar::{CALENDAR_END_WARNING_MS, Calendar};
+use sched_core::call::Call;
+use sched_core::explain::describe_worker_requirements;
+use sched_core::schedule::format_approx_duration;
+use sched_core::tables::{
+    Key, ReadyPosition, SchedulerMetadata, Table, View, WaitingEntry, decode_trailing_task_id,
+    decode_waiting_queue_key, keys, read_record,
+};
+use sched_core::task::NextRun;
+use sched_core::{StorageFault, Timestamp};
+use sched_proto::metadata::is_forwarded;
+use sched_proto::v1::{CheckReply, CheckRequest, Finding, Severity};
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::Status;
+use tonic::metadata::MetadataMap;
+
+/// Timeout for the leader's reply, which requires reading its tables.
+const LEADER_TIMEOUT: Duration = Duration::from_secs(20);
+/// Maximum number of records read. More would use too much of the leader's processor and memory.
+const CHECKED_RECORDS_MAX: u64 = 200_000;
+/// Maximum number of records read by a quick check, which the dashboard repeats after each change.
+const QUICK_CHECK_RECORDS_MAX: u64 = 4_000;
+/// Runs that are ready for longer than this are reported.
+const READY_WAIT_MS_MAX: i64 = 60_000;
+/// Maximum number of findings per area. Further ones are only counted.
+const FINDINGS_PER_AREA_MAX: usize = 20;
+/// Maximum number of running runs checked.
+const CHECKED_RUNNING_RUNS_MAX: usize = 20_000;
+/// How long a run may exceed its time limit: its process tree must be killed, and its session's lease may have to expire first.
+const OVERTIME_MS_MAX: i64 = 30_000;
+const DAY_MS: i64 = 86_400_000;
+
+/// Free space below which a warning is given.
+const DISK_WARNING_BYTES: u64 = 2 * 1024 * 1024 * 1024;
+
+pub(crate) async fn check_cluster(
+    api: &CallerApi,
+    metadata: &MetadataMap,
+    call: CheckRequest,
+) -> Result<CheckReply, Status> {
+    let mut findings = Findings::default();
+    if let Some(mut leader) = remote_leader_client(api, metadata) {
+        let request = forwarded_request(api, metadata, call);
+        let outcome = timeout(LEADER_TIMEOUT, leader.check(request)).await;
+        if let Ok(Ok(reply)) = outcome {
+            let reply = reply.into_inner();
+            // This node knows more about itself than the leader does.
+            let own = health::examine_member(&health_snapshot::this_node(api));
+            findings.0.extend(own.iter().map(health::Finding::for_check).filter(|own| !reply.findings.contains(own)));
+            findings.0.extend(reply.findings);
+            check_disk(api, &mut findings);
+            return Ok(CheckReply { findings: findings.worst_first(), ..reply });
+        }
+        let text = "the leader did not answer a check";
+        findings.add(Severity::Error, "quorum", text.to_owned(), "see the leader's log; try again");
+    } else if is_forwarded(metadata) && !api.is_leading() {
+        return Err(status::not_leader(None));
+    }
+    let snapshot = take_full_snapshot(api).await;
+    check_disk(api, &mut findings);
+    let view = api.replica.view();
+    let access = api.caller.authorize(&view, Call::Check)?;
+    let sees_all = access.rights.namespaces.is_any();
+    let meta = state::read_counters_and_flags(&view).or_stop();
+    report_problems(api, &snapshot, &access, &mut findings);
+    let counts =
+        format!("{} tasks, {} runs, {} operations in the spool, ", meta.tasks, count_runs(&meta), meta.spool_len());
+    let summary = format!("{}{} nodes", if sees_all { counts.as_str() } else { "" }, api.replica.members().len());
+    Ok(offload(move || {
+        let has_all_runs = check_runs(&view, &access, &meta, snapshot.now, &mut findings).or_stop();
+        if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
+            check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
+        }
+        check_calendars(&view, &access, snapshot.now, &mut findings).or_stop();
+        // The invariants concern all namespaces.
+        let has_all_records = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
+        CheckReply { findings: findings.worst_first(), summary, complete: has_all_runs && has_all_records }
+    })
+    .await?)
+}
+
+fn count_runs(meta: &SchedulerMetadata) -> u64 {
+    meta.ready + meta.running + meta.delayed + meta.lost + meta.finished + meta.failed
+}
+
+#[derive(Default)]
+struct Findings(Vec<Finding>);
+
+impl Findings {
+    fn add(&mut self, severity: Severity, area: &str, text: String, advice: &str) {
+        let finding = Finding { severity: severity.into(), area: area.into(), text, advice: advice.into() };
+        self.0.push(finding);
+    }
+
+    /// Adds the first of many similar findings, and counts the others.
+    fn add_first(&mut self, severity: Severity, area: &str, texts: impl IntoIterator<Item = String>, advice: &str) {
+        let mut texts = texts.into_iter();
+        for text in texts.by_ref().take(FINDINGS_PER_AREA_MAX) {
+            self.add(severity, area, text, advice);
+        }
+        let more = texts.count();
+        if more > 0 {
+            self.add(severity, area, format!("{more} more of this kind"), "");
+        }
+    }
+
+    fn worst_first(mut self) -> Vec<Finding> {
+        self.0.sort_by_key(|finding| std::cmp::Reverse(finding.severity));
+        self.0
+    }
+}
+
+/// Returns a snapshot with the facts that take time to find out.
+async fn take_full_snapshot(api: &ApiContext) -> Snapshot {
+    let quorum_error = api.replica.read_barrier().await.err().map(|error| error.to_string());
+    wait_for_member_contact(api).await;
+    let skews = clocks::measure_skews(api, usize::MAX).await;
+    let is_overdue = health_snapshot::is_overdue(api).await;
+    let mut snapshot = health_snapshot::take(api, api.leadership.term().as_deref());
+    for health in &mut snapshot.members {
+        health.clock_ahead_ms = skews.iter().find(|skew| skew.node == health.member.node.0).map(|skew| skew.ahead_ms);
+    }
+    Snapshot { quorum_error, is_overdue, ..snapshot }
+}
+
+/// Reports the faults of the cluster, and the open problems. Those of tasks are warnings: they are no reason to stop an upgrade.
+fn report_problems(api: &ApiContext, snapshot: &Snapshot, access: &Access, findings: &mut Findings) {
+    let faults = health::examine(snapshot);
+    findings.0.extend(faults.iter().filter(|fault| fault.is_visible_to(access)).map(health::Finding::for_check));
+    let (open, omitted) = problems::read_visible(&api.replica.view(), access).or_stop();
+    for problem in open.iter().filter(|problem| !problems::is_superseded(api, problem, &faults)) {
+        let severity = if problem.id.namespace.is_empty() { Severity::Error } else { Severity::Warning };
+        findings.add(severity, problem.id.kind.as_str(), problem.report.sentence(), &problem.report.advice());
+    }
+    if omitted > 0 {
+        findings.add(Severity::Warning, "problems", format!("{omitted} more problems are open"), "");
+    }
+}
+
+/// Warns early of a disk that fills up, and gives the figures, which only this node has.
+fn check_disk(api: &ApiContext, findings: &mut Findings) {
+    let folder = &api.config.data_dir;
+    let path = folder.display();
+    match rustix::fs::statvfs(folder) {
+        Ok(stat) => {
+            let free = stat.f_bavail.saturating_mul(stat.f_frsize);
+            let (text, advice) = (
+                format!("{path}: {} MiB free, the reserve is {} MiB", free >> 20, api.disk.reserve_bytes() >> 20),
+                "free disk space: a full disk stops the node, and new work is rejected unless a majority of the voters has its reserve",
+            );
+            if free < DISK_WARNING_BYTES.max(api.disk.reserve_bytes()) {
+                findings.add(Severity::Warning, "disk", text, advice);
+            }
+            if stat.f_files > 0 && stat.f_favail < 1000 {
+                findings.add(Severity::Warning, "disk", format!("{path}: {} inodes free", stat.f_favail), advice);
+            }
+        }
+        Err(e) => {
+            findings.add(Severity::Warning, "disk", format!("{path}: free space unknown: {e}"), "check the data folder")
+        }
+    }
+}
+
+/// Checks for runs that are stuck. Returns false if not all runs were checked.
+fn check_runs(
+    view: &impl View,
+    access: &Access,
+    meta: &SchedulerMetadata,
+    now: Timestamp,
+    findings: &mut Findings,
+) -> Result<bool, StorageFault> {
+    if meta.shutdown.is_none() {
+        let mut waiting = Vec::new();
+        let mut oldest = state::oldest_ready_runs(view)?;
+        oldest.sort_by_key(|place| (place.class, place.due));
+        oldest.dedup_by_key(|place| place.class);
+        for ReadyPosition { due, run: id, .. } in oldest {
+            let late = now.millis_since(due);
+            if late > READY_WAIT_MS_MAX {
+                waiting.extend(
+                    state::read_run(view, id)?
+                        .filter(|run| access.can_access_namespace(&run.namespace))
+                        .map(|run| (late, run)),
+                );
+            }
+        }
+        waiting.sort_by_key(|(late, _)| -late);
+        let texts = waiting.iter().map(|(late, run)| {
+            let (late, wanted) = (format_approx_duration(late.unsigned_abs()), describe_worker_requirements(run));
+            format!("run {} has been ready for {late}; it needs a free slot on a worker{wanted}", run.id)
+        });
+        let advice = "`schedcli workers` shows free slots and labels, and `schedcli explain` other reasons";
+        findings.add_first(Severity::Warning, "runs", texts, advice);
+    }
+    let sees_all = access.rights.namespaces.is_any();
+    if meta.lost > 0 && sees_all {
+        let text = format!("{} runs are LOST: their workers disappeared after the start", meta.lost);
+        let advice =
+            "find out the outcome of each (`schedcli runs --state lost`), then record it with `schedcli resolve`";
+        findings.add(Severity::Warning, "runs", text, advice);
+    }
+    if meta.stale_reports > 0 && sees_all {
+        let text = format!("{} reports in total had a stale token", meta.stale_reports);
+        let advice = "these attempts may have overlapped with others; see stale_reports of the runs";
+        findings.add(Severity::Note, "runs", text, advice);
+    }
+    let (from, to) = keys::Running::all();
+    let running = view.scan(Table::Running, &from, &to, CHECKED_RUNNING_RUNS_MAX)?;
+    let complete = running.len() < CHECKED_RUNNING_RUNS_MAX;
+    let mut stuck = Vec::new();
+    for (key, _) in running {
+        let id = state::decode_run_id(&key)?;
+        let run = state::read_run(view, id)?.filter(|run| access.can_access_namespace(&run.namespace));
+        let (Some(run), Some(status)) = (run, state::read_task_status(view, id.task)?) else {
+            continue;
+        };
+        let attempt = run.attempts.last();
+        // The start of a prefetched attempt is not known.
+        let since = attempt.filter(|attempt| !attempt.is_prefetched).map(|attempt| attempt.assigned_at);
+        let limit = status.policy.time_limit_ms.and_then(|ms| i64::try_from(ms).ok());
+        let (Some(since), Some(limit)) = (since, limit) else {
+            continue;
+        };
+        let over = now.millis_since(since) - limit;
+        if over > OVERTIME_MS_MAX {
+            let worker = attempt.map(|attempt| attempt.worker.as_str()).unwrap_or_default();
+            let over = format_approx_duration(over.unsigned_abs());
+            stuck.push(format!("run {id} on {worker} is {over} over its time limit"));
+        }
+    }
+    findings.add_first(Severity::Error, "runs", stuck, "check the worker; cancel the run");
+    Ok(complete)
+}
+
+/// Checks for tasks whose search for the next run time gave up. They do not run until a search succeeds.
+fn check_schedule_searches(
+    view: &impl View,
+    access: &Access,
+    meta: &SchedulerMetadata,
+    findings: &mut Findings,
+) -> Result<(), StorageFault> {
+    let waiting = meta.waiting + meta.delayed + meta.lost;
+    if waiting > CHECKED_RECORDS_MAX {
+        // There are too many to check. The finding about invariants says so.
+        return Ok(());
+    }
+    let limit = usize::try_from(waiting).unwrap_or(usize::MAX);
+    let mut given_up = Vec::new();
+    for (key, _) in view.scan(Table::Waiting, &[], &END_KEY, limit)? {
+        let Some((_, WaitingEntry::Task(id))) = decode_waiting_queue_key(&key) else {
+            continue;
+        };
+        let status = state::read_task_status(view, id)?.filter(|status| access.can_access_namespace(&status.namespace));
+        let Some(NextRun::GaveUp { retry_at, .. }) = status.map(|status| status.next) else {
+            continue;
+        };
+        given_up.push(format!(
+            "the search for the next run time of task {id} reached its limit; it will be repeated at {retry_at}"
+        ));
+    }
+    let advice = "the task does not run until then; give it a simpler schedule";
+    findings.add_first(Severity::Error, "schedules", given_up, advice);
+    Ok(())
+}
+
+/// Checks for calendars without future closed days. Most likely the next year was not added yet.
+fn check_calendars(
+    view: &impl View,
+    access: &Access,
+    now: Timestamp,
+    findings: &mut Findings,
+) -> Result<(), StorageFault> {
+    let (mut from, to) = keys::CalendarUse::all();
+    let mut used = BTreeSet::new();
+    while let Some((key, _)) = view.scan(Table::Calendars, &from, &to, 1)?.pop() {
+        // One use of each calendar is enough. Keys end with the task.
+        from = [&key[..key.len().saturating_sub(size_of::<u64>())], &[0xff; 9]].concat();
+        if let Some(status) =
+            decode_trailing_task_id(&key).map(|id| state::read_task_status(view, id)).transpose()?.flatten()
+        {
+            let names = status.bounds.calendars.into_iter();
+            used.extend(names.map(|name| (status.namespace.clone(), name)));
+        }
+    }
+    used.retain(|(namespace, _)| access.can_access_namespace(namespace));
+    for (namespace, name) in used {
+        let calendar: Option<Calendar> = read_record(view, &Key::Calendar(&namespace, &name))?;
+        let Some(spec) = calendar.map(|calendar| calendar.spec) else {
+            continue;
+        };
+        // A precision of one day is enough, so ignore the zone.
+        let day = spec.days.last().map(|day| (i64::from(*day) + 1) * DAY_MS);
+        let end = day.max(spec.intervals.last().map(|interval| interval.to.as_millis()));
+        let Some(end) = end.map(Timestamp::from_millis) else {
+            continue;
+        };
+        let advice = if spec.source.is_some() {
+            "its source has no later ones: add them there; without them, tasks run on days that should be closed"
+        } else {
+            "add future days with `schedcli calendar`; without them, tasks run on days that should be closed"
+        };
+        if end < now {
+            let text = format!("calendar {name:?} in namespace {namespace:?} has had no closed days since {end}");
+            findings.add(Severity::Error, "calendars", text, advice);
+        } else if end.millis_since(now) < CALENDAR_END_WARNING_MS {
+            let text = format!("calendar {name:?} in namespace {namespace:?} has no closed days after {end}");
+            findings.add(Severity::Warning, "calendars", text, advice);
+        }
+    }
+    Ok(())
+}
+
+/// Checks the invariants of the state. Returns false if there are too many records.
+fn check_invariants(view: &impl View, meta: &SchedulerMetadata, findings: &mut Findings) -> Result<bool, StorageFault> {
+    if meta.tasks + count_runs(meta) > CHECKED_RECORDS_MAX {
+        let text = format!("the invariants were not checked: more than {CHECKED_RECORDS_MAX} records");
+        let advice = "stop a follower and run `schednode check` on its data folder";
+        findings.add(Severity::Note, "invariant", text, advice);
+        return Ok(false);
+    }
+    let broken = sched_core::check::check(view)?;
+    findings.add_first(Severity::Error, "invariant", broken, "this is a bug: keep the data folder and report it");
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{TestState, submit_command};
+    use sched_core::access::Principal;
+    use sched_core::schedule::Schedule;
+    use sched_core::task::{EncodedAction, TaskSpec};
+
+    #[test]
+    fn abandoned_next_run_search_is_reported_as_an_error() {
+        let mut cluster = TestState::default();
+        let every = Schedule::Every { every_ms: 1000, anchor: Timestamp::EPOCH };
+        let spec = TaskSpec::new(every, EncodedAction::default());
+        let gave_up = NextRun::GaveUp { retry_at: Timestamp::from_millis(3_600_000), searched_until: Timestamp::EPOCH };
+        for first in [NextRun::At(Timestamp::from_millis(1000)), gave_up, NextRun::Never] {
+            cluster.apply(0, submit_command(spec.clone(), Default::default(), first));
+        }
+        let tables = cluster.tables;
+        let mut findings = Findings::default();
+        let admin = Principal::Key { epoch: 0 };
+        let access = Access::read(&tables, admin).unwrap().unwrap();
+        let meta = state::read_counters_and_flags(&tables).unwrap();
+        check_schedule_searches(&tables, &access, &meta, &mut findings).unwrap();
+        let [finding] = &findings.0[..] else {
+            panic!("{:?}", findings.0);
+        };
+        assert_eq!(finding.severity(), Severity::Error);
+        assert!(finding.text.contains("task 2 ") && finding.text.contains("01:00:00"), "{finding:?}");
+    }
+}

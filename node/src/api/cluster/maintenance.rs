@@ -1,0 +1,75 @@
+//! The gRPC service for backups and upgrades.
+
+use super::overview::forwarded_request;
+use crate::api::CallerApi;
+use crate::api::service::{Handlers, RpcResult};
+use crate::auth::{end_stream_on_revocation, split_request};
+use crate::backup::{self, ChunkStream};
+use crate::leader::cluster::upgrade::highest_common_feature_level;
+use crate::status;
+use crate::status::ApiError;
+use futures::StreamExt;
+use sched_core::Rejection;
+use sched_core::call::Call;
+use sched_core::command::Command;
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use sched_proto::metadata::is_forwarded;
+use sched_proto::v1::maintenance_server::Maintenance;
+use sched_proto::v1::{BackupRequest, UpgradeReply, UpgradeRequest};
+use sched_raft::ProposeError;
+use tonic::{Request, Response};
+
+#[tonic::async_trait]
+impl Maintenance for Handlers {
+    type BackupStream = ChunkStream;
+
+    async fn backup(&self, request: Request<BackupRequest>) -> RpcResult<Self::BackupStream> {
+        let permit = self.admit_long_call()?;
+        let only = self.backups.clone().try_acquire_owned();
+        let only = only.map_err(|_| status::overloaded("this node already makes a backup", 5000))?;
+        let metadata = request.metadata().clone();
+        let (caller, call) = split_request(request)?;
+        caller.authorize(&self.api.replica.view(), Call::Backup)?;
+        tracing::info!(by = caller.access.name, "backup");
+        let call = forwarded_request(&self.api, &metadata, call);
+        let chunks =
+            backup::open_backup_stream(&self.api.shared, caller.clone(), call, is_forwarded(&metadata)).await?;
+        let chunks = end_stream_on_revocation(self.api.shared.clone(), caller.principal, Call::Backup, chunks);
+        Ok(Response::new(Box::pin(chunks.map(move |chunk| {
+            // Held until the last chunk is sent.
+            let _ = (&permit, &only);
+            chunk
+        }))))
+    }
+
+    async fn upgrade(&self, request: Request<UpgradeRequest>) -> RpcResult<UpgradeReply> {
+        let (api, call) = self.split(request)?;
+        Ok(Response::new(raise_feature_level(&api, call).await?))
+    }
+}
+
+/// Raises the feature level to the highest one that all members support. Does nothing if the cluster uses it already.
+async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Result<UpgradeReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let Some(term) = api.leadership.term() else {
+        return Err(ProposeError::NotLeader { leader: None }.into());
+    };
+    let current = api.metadata().level;
+    let already = UpgradeReply { level: current, raised: false };
+    // There is no higher level, whatever the members answer.
+    if current >= SUPPORTED_FEATURE_LEVEL_MAX {
+        return Ok(already);
+    }
+    let level = highest_common_feature_level(&term).map_err(|silent| {
+        Rejection::wrong_state(
+            "the cluster",
+            format!("waiting for nodes that do not answer: {}", silent.join(", ")),
+            "start them with the new release, or removethem",
+        )
+    })?;
+    if level <= current {
+        return Ok(already);
+    }
+    context.propose(api, Command::Upgrade { level, now: true }).await?;
+    Ok(UpgradeReply { level, raised: true })
+}

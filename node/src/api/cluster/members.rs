@@ -1,0 +1,286 @@
+//! Membership changes by operators: promote, demote, remove, replace, and transfer of leadership. Changes that would cost the quorum are
+//! rejected.
+
+use crate::api::{ApiContext, CallerApi};
+use crate::status;
+use crate::status::ApiError;
+use crate::voters::{HAND_OVER_TIMEOUT, check_can_vote, check_quorum};
+use sched_core::call::Call;
+use sched_core::{NodeId, Rejection};
+use sched_proto::v1::change_members_request::Change;
+use sched_proto::v1::{ChangeMembersRequest, HandOver, ReplaceMember};
+use sched_raft::Member;
+use std::collections::BTreeSet;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// A new leader hears from every running member within this time, two of the longest election timeouts. Clients wait longer for a reply.
+const MEMBER_CONTACT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Interval of checks for members; heartbeats are as frequent.
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Steps of a membership change.
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+struct MembershipPlan {
+    /// The new set of voters, or `None` if it stays the same.
+    voters: Option<BTreeSet<NodeId>>,
+    /// Node to remove permanently.
+    leaves: Option<NodeId>,
+    /// Transfer leadership first, because this node is about to leave.
+    hand_over: bool,
+}
+
+/// Applies one membership change.
+///
+/// # Errors
+/// The change would cost the quorum or is invalid, or this node no longer leads. In the last case the client repeats the call at the new
+/// leader.
+pub(crate) async fn change_membership(api: &CallerApi, call: ChangeMembersRequest) -> Result<(), ApiError> {
+    // Authorize here: a membership change is not a command, so `apply` never checks it.
+    api.caller.authorize(&api.replica.view(), Call::ChangeMembers)?;
+    let change = call.change.ok_or_else(|| {
+        status::invalid_field("change", "none; expected promote, demote, remove, replace or hand_over")
+    })?;
+    let replica = &api.replica;
+    wait_for_member_contact(api).await;
+    let members = replica.members();
+    // In joint consensus both nodes vote, and the repeated call completes the change.
+    if let Change::Replace(nodes) = change
+        && !replica.is_joint_consensus()
+    {
+        check_roles(&members, nodes)?;
+    }
+    let steps = plan_change(&members, replica.node(), change)?;
+    tracing::info!(?change, ?steps, by = api.caller.access.name, "changing the membership");
+    let only_hand_over = matches!(change, Change::HandOver(_));
+    if steps.hand_over {
+        replica.transfer_leadership(HAND_OVER_TIMEOUT).await?;
+        if only_hand_over {
+            return Ok(());
+        }
+        // The new leader does the rest. The client repeats the call there.
+        let leader = api.remote_leader_address();
+        return Err(status::not_leader(leader.as_deref()).into());
+    }
+    if let Some(voters) = steps.voters {
+        let voters = voters.into_iter().collect();
+        if matches!(change, Change::Replace(_)) {
+            // Replace in a single change. After only half of it, a repeated call would look as if the operator had swapped the arguments.
+            return Ok(replica.replace_voters(voters).await?);
+        }
+        replica.change_voters(voters).await?;
+    }
+    if let Some(node) = steps.leaves {
+        replica.remove(node).await?;
+    }
+    Ok(())
+}
+
+/// Lets a newly elected leader hear from its members first. Until then it does not know which of them are reachable, and what they have.
+pub(crate) async fn wait_for_member_contact(api: &ApiContext) {
+    let (until, this) = (Instant::now() + MEMBER_CONTACT_TIMEOUT, api.replica.node());
+    let is_silent =
+        |member: &Member| member.reachable != Some(true) || (member.lag_entries.is_none() && member.node != this);
+    while is_new_leader(api) && Instant::now() < until && api.replica.members().iter().any(is_silent) {
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Whether this node has led for so short a time that running members may still be silent.
+fn is_new_leader(api: &ApiContext) -> bool {
+    match api.leadership.term() {
+        Some(term) => term.began.elapsed() < MEMBER_CONTACT_TIMEOUT,
+        // If it leads, its duties are about to start.
+        None => {
+            let role = api.role();
+            role.leader.is_some_and(|leader| leader.node == api.replica.node())
+        }
+    }
+}
+
+/// Plans the steps, given the members as the leader `this` sees them.
+fn plan_change(members: &[Member], this: NodeId, change: Change) -> Result<MembershipPlan, Rejection> {
+    let voters: BTreeSet<NodeId> = members.iter().filter(|m| m.voter).map(|m| m.node).collect();
+    let mut after = voters.clone();
+    let mut leaves = None;
+    match change {
+        Change::Promote(node) => {
+            check_can_vote(find_member(members, node)?)?;
+            after.insert(NodeId(node));
+        }
+        Change::Demote(node) => {
+            find_member(members, node)?;
+            after.remove(&NodeId(node));
+        }
+        Change::Remove(node) => {
+            find_member(members, node)?;
+            after.remove(&NodeId(node));
+            leaves = Some(NodeId(node));
+        }
+        Change::Replace(ReplaceMember { old, new }) if old == new => {
+            let problem = format!("node {old} is both the old and the new one; name two nodes");
+            return Err(Rejection::invalid("change", problem));
+        }
+        Change::Replace(ReplaceMember { old, new }) => {
+            check_can_vote(find_member(members, new)?)?;
+            after.insert(NodeId(new));
+            // If it is gone already, this call repeats one whose reply was lost.
+            if find_member(members, old).is_ok() {
+                after.remove(&NodeId(old));
+                leaves = Some(NodeId(old));
+            }
+        }
+        // A call that names no leader would move the leadership again when it is repeated.
+        Change::HandOver(HandOver { from: 0 }) => {
+            let problem = "is missing; expected the number of the node that leads now";
+            return Err(Rejection::invalid("from", problem));
+        }
+        Change::HandOver(HandOver { from }) => {
+            return Ok(MembershipPlan { hand_over: NodeId(from) == this, ..MembershipPlan::default() });
+        }
+    }
+    check_quorum(members, this, &after)?;
+    let gone = voters.contains(&this) && !after.contains(&this);
+    Ok(MembershipPlan {
+        voters: (after != voters && !gone).then_some(after),
+        leaves: leaves.filter(|_| !gone),
+        hand_over: gone,
+    })
+}
+
+/// Checks that a learner replaces a voter. Swapped nodes would remove the healthy one for good.
+fn check_roles(members: &[Member], ReplaceMember { old, new }: ReplaceMember) -> Result<(), Rejection> {
+    let new = find_member(members, new)?;
+    let old = match find_member(members, old) {
+        Ok(old) if old.node != new.node => old,
+        Err(unknown) if !new.voter => return Err(unknown),
+        // Either the call is repeated, or `plan_change` rejects it.
+        _ => return Ok(()),
+    };
+    let (leaves, votes) = (&old.name, &new.name);
+    let problem = match (old.voter, new.voter) {
+        (true, false) => return Ok(()),
+        (false, true) => format!(
+            "{votes} votes and {leaves} does not; name the node that leaves first: `schedcli cluster replace {votes} {leaves}`"
+        ),
+        (true, true) => format!("{votes} votes already; for one voter less, use `schedcli cluster remove {leaves}`"),
+        (false, false) => format!("{leaves} has no vote to pass on; use `schedcli cluster remove` or `promote`"),
+    };
+    Err(Rejection::invalid("change", problem))
+}
+
+fn find_member(members: &[Member], node: u64) -> Result<&Member, Rejection> {
+    let found = members.iter().find(|member| member.node.0 == node);
+    found.ok_or_else(|| Rejection::not_found(format!("node {node}")))
+}
+
+#[cfg(test)]
+#[allow(clippy::unwrap_used, reason = "a test that fails should say where")]
+mod tests {
+    use super::*;
+    use crate::testing::healthy_voter;
+
+    /// Voters 1 to 3, of which 3 is down, and learners 4 (near) and 5 (far behind). Node 1 leads.
+    fn members() -> Vec<Member> {
+        let member = |node, voter, reachable, lag| Member {
+            voter,
+            reachable: Some(reachable),
+            lag_entries: Some(lag),
+            ..healthy_voter(node, &format!("n{node}"))
+        };
+        vec![
+            member(1, true, true, 0),
+            member(2, true, true, 1),
+            member(3, true, false, 900_000),
+            member(4, false, true, 7),
+            member(5, false, true, 5_000),
+        ]
+    }
+
+    fn ids(nodes: &[u64]) -> Option<BTreeSet<NodeId>> {
+        Some(nodes.iter().copied().map(NodeId).collect())
+    }
+
+    fn refusal_message(members: &[Member], change: Change) -> String {
+        plan_change(members, NodeId(1), change).unwrap_err().to_string()
+    }
+
+    #[test]
+    fn changes_take_as_few_steps_as_possible() {
+        let replace = |old, new| Change::Replace(ReplaceMember { old, new });
+        type Expected = (Change, Option<BTreeSet<NodeId>>, Option<u64>, bool);
+        let table: &[Expected] = &[
+            (Change::Promote(4), ids(&[1, 2, 3, 4]), None, false),
+            // Already done.
+            (Change::Promote(2), None, None, false),
+            (Change::Demote(4), None, None, false),
+            (Change::Demote(3), ids(&[1, 2]), None, false),
+            (Change::Remove(3), ids(&[1, 2]), Some(3), false),
+            (Change::Remove(5), None, Some(5), false),
+            (replace(3, 4), ids(&[1, 2, 4]), Some(3), false),
+            (replace(77, 2), None, None, false),
+            // The leader leaves: another node takes over first and does the rest.
+            (replace(1, 4), None, None, true),
+            (Change::HandOver(HandOver { from: 1 }), None, None, true),
+            // Already done: the reply to an earlier call was lost.
+            (Change::HandOver(HandOver { from: 2 }), None, None, false),
+        ];
+        for (change, voters, leaves, hand_over) in table {
+            let expected = MembershipPlan { voters: voters.clone(), leaves: leaves.map(NodeId), hand_over: *hand_over };
+            assert_eq!(plan_change(&members(), NodeId(1), *change), Ok(expected), "{change:?}");
+        }
+    }
+
+    #[test]
+    fn only_a_learner_replaces_a_voter() {
+        let check = |old, new| check_roles(&members(), ReplaceMember { old, new });
+        assert_eq!(check(3, 4), Ok(()));
+        assert_eq!(check(77, 2), Ok(()), "a repeated call");
+        for (old, new, why) in [
+            (4, 3, "`schedcli cluster replace n3 n4`"),
+            (3, 2, "n2 votes already"),
+            (5, 4, "n5 has no vote"),
+            (77, 4, "node 77 does not exist"),
+        ] {
+            let error = check(old, new).unwrap_err().to_string();
+            assert!(error.contains(why), "{old} by {new}: {error}");
+        }
+    }
+
+    #[test]
+    fn a_transfer_of_leadership_names_the_leader() {
+        let unnamed = Change::HandOver(HandOver { from: 0 });
+        let error = refusal_message(&members(), unnamed);
+        assert!(error.starts_with("from: is missing"), "{error}");
+    }
+
+    #[test]
+    fn changes_that_would_cost_the_quorum_are_rejected() {
+        let replace = |old, new| Change::Replace(ReplaceMember { old, new });
+        let table = [
+            (Change::Promote(9), "node 9 does not exist"),
+            (Change::Promote(5), "5000 entries behind"),
+            // Two voters would be left, of which one is down.
+            (Change::Demote(2), "reaches 1, a majority is 2"),
+            (Change::Remove(2), "reaches 1, a majority is 2"),
+            (replace(3, 5), "5000 entries behind"),
+            (replace(3, 9), "node 9 does not exist"),
+            (replace(2, 2), "name two nodes"),
+        ];
+        for (change, why) in table {
+            let error = refusal_message(&members(), change);
+            assert!(error.contains(why), "{change:?}: {error}");
+        }
+        let alone = &members()[..1];
+        let error = refusal_message(alone, Change::Remove(1));
+        assert!(error.contains("no voter would be left"), "{error}");
+        let mut new = members();
+        new[3].lag_entries = None;
+        let error = refusal_message(&new, Change::Promote(4));
+        assert!(error.contains("without data"), "{error}");
+        let mut down = members();
+        down[3].reachable = Some(false);
+        let error = refusal_message(&down, Change::Promote(4));
+        assert!(error.contains("not reachable"), "{error}");
+    }
+}

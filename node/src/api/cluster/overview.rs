@@ -1,0 +1,216 @@
+//! Status of the cluster and its nodes. The leader answers if it can, otherwise this node alone. The reply says whether a quorum confirmed
+//! it. The leader is asked with the caller's token, so it decides what the caller may see.
+
+use super::members::wait_for_member_contact;
+use super::problems;
+use crate::api::{ApiContext, CallerApi};
+use crate::auth::origin::reads_skip_quorum_check;
+use crate::health::{self, Finding, MemberHealth, Snapshot};
+use crate::leader::cluster::health_snapshot;
+use crate::shared::StopOnFault;
+use crate::shared::connection_pool::Channel;
+use crate::state;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use sched_core::tables::{self, View};
+use sched_proto::metadata::{CLIENT_ADDRESS_KEY, is_forwarded, set_forwarded_for};
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use sched_proto::v1::{
+    ComparePoint, LatenessBucket, Node, NodeRole, NodesReply, NodesRequest, ReplicaState, SchedulerState, StatusReply,
+    StatusRequest,
+};
+use sched_raft::Role;
+use std::time::Duration;
+use tokio::time::timeout;
+use tonic::metadata::MetadataMap;
+use tonic::{Request, Status};
+
+/// Metadata with the caller's token and address.
+const CALLER_METADATA_KEYS: [&str; 2] = ["authorization", CLIENT_ADDRESS_KEY];
+/// Timeout for the leader's reply, and for a quorum's. It is short enough for this node to answer in time without them.
+const ANSWER_TIMEOUT: Duration = Duration::from_millis(1500);
+
+/// Returns a connection to the leader, if that is another node and the call was not forwarded.
+pub(crate) fn remote_leader_client(api: &ApiContext, metadata: &MetadataMap) -> Option<SchedulerClient<Channel>> {
+    if is_forwarded(metadata) {
+        return None;
+    }
+    let leader = api.remote_leader_address()?;
+    Some(SchedulerClient::new(api.channels.get(&leader)?))
+}
+
+/// Marks a call as forwarded. `metadata` is that of the caller's own call.
+pub(crate) fn forwarded_request<T>(api: &ApiContext, metadata: &MetadataMap, message: T) -> Request<T> {
+    let mut request = Request::new(message);
+    for name in CALLER_METADATA_KEYS {
+        if let Some(value) = metadata.get(name) {
+            request.metadata_mut().insert(name, value.clone());
+        }
+    }
+    let term = api.replica.watch_role().borrow().term;
+    set_forwarded_for(request.metadata_mut(), api.replica.node().0, term);
+    request
+}
+
+pub(crate) async fn status(api: &CallerApi, metadata: &MetadataMap) -> Result<StatusReply, Status> {
+    let (mut is_for_client, mut confirmed) = (true, false);
+    if !reads_skip_quorum_check() {
+        if let Some(mut leader) = remote_leader_client(api, metadata) {
+            let request = forwarded_request(api, metadata, StatusRequest {});
+            if let Ok(Ok(reply)) = timeout(ANSWER_TIMEOUT, leader.status(request)).await {
+                return Ok(add_local_node_data(api, reply.into_inner()));
+            }
+        }
+        // A forwarded call asks for this node's own view, so do not wait for a quorum.
+        is_for_client = !is_forwarded(metadata) || api.is_leading();
+        confirmed = is_for_client && quorum_confirms_read(api).await;
+        wait_for_member_contact(api).await;
+    }
+    let view = api.replica.view();
+    let access = api.caller.authorize(&view, Call::Status)?;
+    let mut reply = local_status(api, &view, &access, confirmed);
+    if is_for_client {
+        problems::add_to_status(api, &mut reply, &view, &access).or_stop();
+    }
+    Ok(reply)
+}
+
+async fn quorum_confirms_read(api: &ApiContext) -> bool {
+    matches!(timeout(ANSWER_TIMEOUT, api.replica.read_barrier()).await, Ok(Ok(())))
+}
+
+/// Adds this node's own data to the leader's reply.
+fn add_local_node_data(api: &ApiContext, mut reply: StatusReply) -> StatusReply {
+    let this = api.replica.node().0;
+    reply.node = this;
+    reply.version = env!("CARGO_PKG_VERSION").to_owned();
+    reply.zone_data = api.zones.version().to_string();
+    for node in reply.nodes.iter_mut().filter(|node| node.id == this) {
+        node.reachable = true;
+        node.disk_low = api.disk.is_low();
+        node.worker_fault = api.worker_fault();
+        node.zone_data = api.zones.version().to_string();
+    }
+    let own = health::examine_member(&health_snapshot::this_node(api));
+    // A node that has just lost the leadership replies without problems, and without a confirmation.
+    let quorum =
+        health::examine_quorum(&Snapshot { quorum_error: problems::quorum_error(&reply), ..Snapshot::default() });
+    for problem in own.iter().chain(&quorum).filter_map(Finding::for_status) {
+        if reply.problems.iter().all(|known| known.id != problem.id) {
+            reply.problems.insert(0, problem);
+        }
+    }
+    reply
+}
+
+fn local_status(api: &ApiContext, view: &impl View, access: &Access, confirmed: bool) -> StatusReply {
+    let role = api.role();
+    let meta = state::read_counters_and_flags(view).or_stop();
+
+    let state = if meta.shutdown.is_some() { SchedulerState::Shutdown } else { SchedulerState::Running };
+    let reply = StatusReply {
+        state: state.into(),
+        shutdown_message: meta.shutdown.clone().unwrap_or_default(),
+        leader: role.leader.as_ref().map(|leader| leader.node.0),
+        term: role.term,
+        nodes: members(api, &role),
+        confirmed,
+        node: api.replica.node().0,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        zone_data: api.zones.version().to_string(),
+        cluster: api.cluster_id(),
+        now_unix_ms: api.clock.now().as_millis(),
+        workers: u32::try_from(meta.sessions).unwrap_or(u32::MAX),
+        slots: u32::try_from(meta.slots).unwrap_or(u32::MAX),
+        refuses_work: api.leadership.term().is_some_and(|term| term.refuses_work()),
+        clocks_apart: api.leadership.term().is_some_and(|term| term.has_clock_skew()),
+        state_unix_ms: meta.now.as_millis(),
+        replica: Some(replica_state(view)),
+        counts_hidden: !access.rights.namespaces.is_any(),
+        ..StatusReply::default()
+    };
+    if reply.counts_hidden {
+        return reply;
+    }
+    // These numbers count all namespaces.
+    StatusReply {
+        spooled: meta.spool_len(),
+        waiting: meta.waiting,
+        ready: meta.ready,
+        running: meta.running,
+        failed: meta.failed,
+        finished: meta.finished,
+        delayed: meta.delayed,
+        lost: meta.lost,
+        missed: meta.missed,
+        skipped: meta.skipped,
+        stale_reports: meta.stale_reports,
+        lateness: api
+            .counters
+            .lateness
+            .buckets()
+            .map(|(late_ms_max, runs)| LatenessBucket { late_ms_max, runs })
+            .collect(),
+        failing: meta.failing,
+        paused: meta.paused,
+        tasks: meta.tasks,
+        ..reply
+    }
+}
+
+fn replica_state(view: &impl View) -> ReplicaState {
+    let meta = state::read_counters_and_flags(view).or_stop();
+    let points = meta.compare.iter().filter(|point| point.index > 0);
+    let on_wire = |point: &tables::HashCheckpoint| ComparePoint { log_index: point.index, hash: point.hash };
+    ReplicaState {
+        level: meta.level,
+        supported_level: SUPPORTED_FEATURE_LEVEL_MAX,
+        compare: points.map(on_wire).collect(),
+    }
+}
+
+pub(crate) async fn list_nodes(api: &ApiContext, metadata: &MetadataMap) -> NodesReply {
+    if let Some(mut leader) = remote_leader_client(api, metadata) {
+        let request = forwarded_request(api, metadata, NodesRequest {});
+        let outcome = timeout(ANSWER_TIMEOUT, leader.nodes(request)).await;
+        if let Ok(Ok(reply)) = outcome {
+            return reply.into_inner();
+        }
+    }
+    let confirmed = quorum_confirms_read(api).await;
+    wait_for_member_contact(api).await;
+    let role = api.role();
+    NodesReply { nodes: members(api, &role), confirmed }
+}
+
+fn members(api: &ApiContext, role: &Role) -> Vec<Node> {
+    let members = health_snapshot::members(api, api.leadership.term().as_deref());
+    members.into_iter().map(|health| member_to_wire(api, role, health)).collect()
+}
+
+fn member_to_wire(api: &ApiContext, role: &Role, health: MemberHealth) -> Node {
+    let member = health.member;
+    let leads = role.leader.as_ref().is_some_and(|leader| leader.node == member.node);
+    let is_this = member.node == api.replica.node();
+    let part = match (leads, member.voter) {
+        (true, _) => NodeRole::Leader,
+        (false, false) => NodeRole::Learner,
+        (false, true) if is_this && role.leader.is_none() => NodeRole::Candidate,
+        (false, true) => NodeRole::Follower,
+    };
+    Node {
+        id: member.node.0,
+        role: part.into(),
+        client_address: member.client_address,
+        peer_address: member.peer_address,
+        reachable: is_this || member.reachable.unwrap_or(false),
+        lag_entries: member.lag_entries,
+        needs_snapshot: member.needs_snapshot,
+        disk_low: health.disk_low,
+        worker_fault: health.worker_fault,
+        zone_data: health.zone_data.unwrap_or_default(),
+        name: member.name,
+        clock_ahead_ms: health.clock_ahead_ms,
+    }
+}

@@ -1,0 +1,132 @@
+//! The list of problems that `status`, `check` and the dashboard show.
+//!
+//! It has the [open problems](sched_core::alerts::problem) of the state, and the [findings](crate::health) of this moment: those become alarms only
+//! after a while, and no alarm can be stored without a quorum.
+
+use crate::api::access::secrets::namespace_or_default;
+use crate::api::{ApiContext, CallerApi};
+use crate::health::{self, Finding};
+use crate::leader::cluster::health_snapshot;
+use crate::state;
+use crate::status::ApiError;
+use sched_core::access::Access;
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::command::Command;
+use sched_core::run::RunState;
+use sched_core::tables::{View, keys};
+use sched_core::task::validate;
+use sched_core::text::truncate_for_message;
+use sched_core::{Rejection, StorageFault};
+use sched_proto::v1::{self, StatusReply};
+use std::cmp::Reverse;
+
+/// Maximum number of listed problems of each kind.
+const LISTED_PER_KIND_MAX: usize = 100;
+/// Problems of each kind and namespace that are read for a caller with access to some tasks.
+const FILTERED_PER_KIND_MAX: usize = 1000;
+
+/// Returns the open problems that a caller may see, and the number of those that the list has no room for.
+pub(crate) fn read_visible(view: &impl View, access: &Access) -> Result<(Vec<Problem>, u64), StorageFault> {
+    let counts = state::read_counters_and_flags(view)?.problems;
+    let (reached, has_all_tasks) =
+        (access.rights.all_namespaces(), access.rights.grants().all(|(.., tasks)| tasks.is_any()));
+    let namespaces: Vec<Option<&str>> = match reached.names() {
+        Some(names) => names.iter().map(|name| Some(name.as_str())).collect(),
+        None => vec![None],
+    };
+    let (mut listed, mut omitted) = (Vec::new(), 0);
+    for (kind, count) in ProblemKind::ALL.into_iter().zip(counts).filter(|(_, count)| *count > 0) {
+        let mut found = Vec::new();
+        for namespace in &namespaces {
+            let limit = if has_all_tasks {
+                (LISTED_PER_KIND_MAX + 1).saturating_sub(found.len())
+            } else {
+                FILTERED_PER_KIND_MAX
+            };
+            for problem in Problem::scan(view, keys::Problem::with(kind as u8).matching(*namespace), limit)? {
+                let is_visible = match problem.report.task {
+                    Some(task) => access.can_access_task(view, &problem.id.namespace, task)?,
+                    None => access.can_access_namespace(&problem.id.namespace),
+                };
+                found.extend(is_visible.then_some(problem));
+            }
+        }
+        let count = if namespaces == [None] { count } else { found.len() as u64 };
+        omitted += count.saturating_sub(LISTED_PER_KIND_MAX as u64);
+        found.sort_by_key(|problem| Reverse(problem.since));
+        listed.extend(found.into_iter().take(LISTED_PER_KIND_MAX));
+    }
+    Ok((listed, omitted))
+}
+
+/// Whether a stored alarm is left out in favour of the current findings. The leader sees every fault, so it always uses its findings. Other
+/// nodes know less, and show the alarm unless they have the same finding.
+pub(crate) fn is_superseded(api: &ApiContext, problem: &Problem, findings: &[Finding]) -> bool {
+    problem.id.kind == ProblemKind::Cluster
+        && (api.leadership.term().is_some() || findings.iter().any(|finding| finding.id() == problem.id))
+}
+
+/// Returns the message for a status that no quorum confirmed.
+pub(crate) fn quorum_error(status: &StatusReply) -> Option<String> {
+    (!status.confirmed).then(|| "nothing starts without one".to_owned())
+}
+
+/// Adds the findings to a status, and then the open problems.
+pub(crate) fn add_to_status(
+    api: &ApiContext,
+    status: &mut StatusReply,
+    view: &impl View,
+    access: &Access,
+) -> Result<(), StorageFault> {
+    let mut snapshot = health_snapshot::take(api, api.leadership.term().as_deref());
+    snapshot.quorum_error = quorum_error(status);
+    let findings = health::examine(&snapshot);
+    let (problems, omitted) = read_visible(view, access)?;
+    status.problems_omitted = omitted;
+    for finding in findings.iter().filter(|finding| finding.is_visible_to(access)) {
+        let id = finding.id();
+        let since_unix_ms = problems.iter().find(|alarm| alarm.id == id).map(|alarm| alarm.since.as_millis());
+        status.problems.extend(finding.for_status().map(|problem| v1::Problem { since_unix_ms, ..problem }));
+    }
+    for Problem { id, report, since, .. } in
+        problems.into_iter().filter(|problem| !is_superseded(api, problem, &findings))
+    {
+        let run = report.run.map(|run| state::read_run(view, run)).transpose()?.flatten();
+        status.problems.push(v1::Problem {
+            id: id.to_string(),
+            kind: id.kind.as_str().to_owned(),
+            can_dismiss: !ProblemKind::OBSERVED.contains(&id.kind) && !id.namespace.is_empty(),
+            namespace: id.namespace,
+            name: report.subject(),
+            text: report.message(),
+            advice: report.advice(),
+            output: report.last_lines(),
+            since_unix_ms: Some(since.as_millis()),
+            task: report.task.map(|task| task.0),
+            can_retry: run.as_ref().is_some_and(|run| run.state == RunState::Failed),
+            run: run.map(|run| v1::RunId { task: run.id.task.0, number: run.id.number }),
+            first_missed_unix_ms: report.backfill_range().map(|(first, _)| first.as_millis()),
+            last_missed_unix_ms: report.backfill_range().map(|(_, last)| last.as_millis()),
+        });
+    }
+    Ok(())
+}
+
+pub(crate) async fn dismiss(
+    api: &CallerApi,
+    mut call: v1::DismissProblemRequest,
+) -> Result<v1::DismissProblemReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let namespace = namespace_or_default(call.namespace);
+    validate::validate_name("namespace", &namespace)?;
+    validate::validate_text("problem", &call.id)?;
+    let id = ProblemId::parse(&namespace, &call.id).ok_or_else(|| {
+        let given = truncate_for_message(&call.id);
+        Rejection::invalid(
+            "problem",
+            format!("{given:?} is not an id that `schedcli status` shows, such as failing:12"),
+        )
+    })?;
+    context.propose(api, Command::DismissProblem(id)).await?;
+    Ok(v1::DismissProblemReply {})
+}

@@ -1,0 +1,132 @@
+//! The list of workers, from the tables and the leader's session registry.
+
+use crate::api::lists::{bad_cursor, page_size};
+use crate::api::{ApiContext, CallerApi};
+use crate::leader::workers::registry::SessionContact;
+use crate::shared::StopOnFault;
+use crate::state;
+use sched_core::call::Call;
+use sched_core::ids::SessionId;
+use sched_core::workers::fleet::absent_workers;
+use sched_core::workers::session::{ANY_QUEUE, DrainedWorker, NODE_QUEUE, Session};
+use sched_proto::limits::CURSOR_BYTES_MAX;
+use sched_proto::v1::{Drain, Worker, WorkerFault, WorkerState, WorkersReply, WorkersRequest};
+use std::collections::{BTreeMap, BTreeSet};
+use tonic::Status;
+
+/// Lists the workers that serve a namespace of the caller, by name. They are few enough to be sorted at each call; pages are limited
+/// anyway.
+pub(crate) async fn list(api: &CallerApi, call: WorkersRequest) -> Result<WorkersReply, Status> {
+    let limit = page_size(call.limit)?;
+    if call.cursor.len() > CURSOR_BYTES_MAX {
+        return Err(bad_cursor());
+    }
+    let (view, access) = api.read(Call::Workers).await?;
+    let namespaces = access.rights.all_namespaces();
+    let is_visible = |session: &Session| session.namespaces.overlap(&namespaces).is_some();
+    let mut found: BTreeMap<String, Worker> = BTreeMap::new();
+    let mut sessions = Vec::new();
+    for absent in absent_workers(&view).or_stop().into_iter().filter(|absent| is_visible(&absent.session)) {
+        let worker = Worker {
+            state: WorkerState::Gone.into(),
+            session: String::new(),
+            slots: 0,
+            last_contact_ms: u64::try_from(api.clock.now().millis_since(absent.since)).ok(),
+            ..session_to_worker(SessionId::default(), absent.session, None)
+        };
+        found.insert(worker.name.clone(), worker);
+    }
+    for (id, session) in state::sessions(&view).or_stop().into_iter().filter(|(_, session)| is_visible(session)) {
+        let contact = api.leadership.term().and_then(|term| term.registry.session_contact_state(id));
+        sessions.push((session.worker.clone(), id));
+        // If a name has two sessions, the newer one wins, which comes later.
+        let worker = session_to_worker(id, session, contact);
+        found.insert(worker.name.clone(), worker);
+    }
+    for drained in state::drained_workers(&view).or_stop() {
+        if !namespaces.is_any() && !found.contains_key(&drained.worker) {
+            continue;
+        }
+        let gone = || Worker { name: drained.worker.clone(), state: WorkerState::Gone.into(), ..Worker::default() };
+        let worker = found.entry(drained.worker.clone()).or_insert_with(gone);
+        worker.drain = Some(drain_to_wire(drained));
+    }
+    for (node, fault) in worker_faults(api) {
+        let named = || Worker { name: fault.worker.clone(), node: Some(node), ..Worker::default() };
+        let worker = found.entry(fault.worker.clone()).or_insert_with(named);
+        // A healthy worker on another node may have the same name. A worker that could not write its journal may still report finished
+        // runs.
+        if worker.node != Some(node) && worker.state() != WorkerState::Gone {
+            continue;
+        }
+        if worker.state() != WorkerState::Connected {
+            worker.state = WorkerState::Faulty.into();
+        }
+        worker.node = Some(node);
+        worker.fault = fault.reason;
+    }
+    let mut workers: Vec<Worker> = found.into_values().filter(|worker| worker.name > call.cursor).collect();
+    let mut bytes = 0;
+    let fitting = workers.iter().take(limit).take_while(|worker| {
+        bytes += prost::Message::encoded_len(*worker);
+        bytes <= crate::api::lists::PAGE_BYTES_MAX
+    });
+    let limit = fitting.count().max(1);
+    let cursor = match workers.get(limit.saturating_sub(1)) {
+        Some(last) if workers.len() > limit => last.name.clone(),
+        _ => String::new(),
+    };
+    workers.truncate(limit);
+    // The runs of an older session may still run on that machine.
+    for (name, id) in sessions {
+        if let Ok(row) = workers.binary_search_by(|worker| worker.name.cmp(&name)) {
+            workers[row].running += u32::try_from(state::runs_held_by(&view, id).or_stop().len()).unwrap_or(0);
+        }
+    }
+    Ok(WorkersReply { workers, cursor })
+}
+
+/// Returns the faults that keep members' own workers from taking runs, by node id.
+fn worker_faults(api: &ApiContext) -> BTreeMap<u64, WorkerFault> {
+    let term = api.leadership.term();
+    let mut faults = term.map(|term| term.faulty_workers.lock().clone()).unwrap_or_default();
+    faults.extend(api.worker_fault().map(|fault| (api.replica.node().0, fault)));
+    faults
+}
+
+fn session_to_worker(id: SessionId, session: Session, contact: Option<SessionContact>) -> Worker {
+    let state = match contact {
+        _ if session.silence.is_some() => WorkerState::Disconnected,
+        Some(SessionContact { leaving: true, .. }) => WorkerState::Leaving,
+        _ if session.closing => WorkerState::Leaving,
+        Some(SessionContact { connected: true, .. }) => WorkerState::Connected,
+        _ => WorkerState::Disconnected,
+    };
+    Worker {
+        name: session.worker,
+        state: state.into(),
+        node: session.node.map(|node| node.0),
+        session: id.to_string(),
+        slots: session.slots,
+        running: 0,
+        labels: session.labels.into_iter().collect(),
+        dedicated: session.dedicated,
+        temporary: session.temporary,
+        last_contact_ms: contact.map(|contact| u64::try_from(contact.ago.as_millis()).unwrap_or(u64::MAX)),
+        drain: None,
+        fault: String::new(),
+        queues: shown_queues(session.queues),
+    }
+}
+
+fn drain_to_wire(drained: DrainedWorker) -> Drain {
+    Drain { since_unix_ms: drained.since.as_millis(), principal: drained.by, note: drained.note }
+}
+
+/// Returns the queues of a worker without those that go without saying. The queue of nodes is shown only if the worker has no other.
+fn shown_queues(mut queues: BTreeSet<String>) -> Vec<String> {
+    if queues.len() > 1 && queues.remove(NODE_QUEUE) && queues.iter().eq([ANY_QUEUE]) {
+        queues.clear();
+    }
+    queues.into_iter().collect()
+}

@@ -1,0 +1,324 @@
+//! `Apply`: creates a task, changes it, or leaves it alone. Files, `PUT`, `PATCH` and the dashboard's editor all end here.
+//!
+//! The leader compares the definition with the stored one, and proposes `Submit` or `Update`. A dry run applies the same commands to a copy
+//! of the tables that is thrown away, so it rejects what the real call rejects.
+
+use super::changes::{TRIES_ON_CONFLICT_MAX, TaskSnapshot, apply_to_staged_tables, key_reused_error, load_task};
+use super::{definitions, submit, warnings};
+use crate::api::idempotency::RequestContext;
+use crate::api::reads::optional_task;
+use crate::api::{CallerApi, reads};
+use crate::auth::origin;
+use crate::leader::Leadership;
+use crate::leader::cluster::disk_guard;
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
+use crate::{state, status};
+use sched_core::call::Call;
+use sched_core::ids::{DEFAULT_NAMESPACE, TaskId, TaskRef};
+use sched_core::schedule::Schedule;
+use sched_core::tables::{StagedView, View};
+use sched_core::task::{TaskSpec, TaskState};
+use sched_core::{Command, CommandWithOrigin, Rejection, Reply, Timestamp};
+use sched_document::{Context, Document, Task, apply_merge_patch, differences, parse_field};
+use sched_proto::convert;
+use sched_proto::v1::apply_request::Definition;
+use sched_proto::v1::{self, ApplyReply, ApplyRequest, ApplyResult, FailureKind};
+use sched_raft::ProposeError;
+
+/// The commands that an `Apply` call needs, and its expected result.
+pub(crate) struct ApplyPlan {
+    pub(crate) result: ApplyResult,
+    /// The parts of the definition that differ.
+    changed: Vec<String>,
+    /// The commands to propose. The last command carries the request key.
+    pub(crate) items: Vec<CommandWithOrigin>,
+}
+
+pub(crate) async fn apply_task_definition(api: &CallerApi, mut call: ApplyRequest) -> Result<ApplyReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    for _ in 0..TRIES_ON_CONFLICT_MAX {
+        api.read_barrier().await?;
+        // Recognize a repeated request before checking preconditions: its first execution changed the task, so they would fail now.
+        if let Some(stored) = context.stored_reply(&api.replica.view()).filter(|_| !call.dry_run) {
+            let first_call = stored.call;
+            let reply = stored.into_matching_reply(first_call, context.content)?;
+            return build_apply_reply(api, &reply, first_call == Call::Submit, Vec::new()).await;
+        }
+        let now = api.leader_time().await?;
+        let plan = plan_definition_change(api, &context, &call, now).await?;
+        if call.dry_run {
+            return dry_run(api, plan, now).await;
+        }
+        let is_created = plan.result == ApplyResult::Created;
+        let outcome = api.propose(origin::current(), plan.items).await.pop();
+        match outcome.unwrap_or(Err(ProposeError::Stopped)) {
+            Ok(reply) => return build_apply_reply(api, &reply, is_created, plan.changed).await,
+            // A concurrent change came first, so plan again.
+            Err(ProposeError::Reject(Rejection::Conflict { .. })) => {}
+            Err(ProposeError::Reject(Rejection::NameTaken { .. })) if is_created => {}
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Err(status::overloaded("the task changes too often", 100).into())
+}
+
+pub(crate) async fn plan_definition_change(
+    api: &CallerApi,
+    context: &RequestContext,
+    call: &ApplyRequest,
+    now: Timestamp,
+) -> Result<ApplyPlan, ApiError> {
+    let (wanted, stored) = load_requested_and_stored_task(api, call, now).await?;
+    let stored = exclude_unique_tasks(call, &wanted.spec, stored)?;
+    check_preconditions(call, stored.as_ref())?;
+    let is_parent_alive =
+        |parent: &TaskRef| is_created_before(call, parent) || task_exists_and_has_not_ended(api, parent);
+    let (mut items, stored) = match stored {
+        Some(ended) if has_ended_but_has_live_parents(&ended, &wanted.spec, is_parent_alive) => {
+            let task = TaskRef::Id(ended.id);
+            let dequeue = context.to_proposal_item(Command::Dequeue { task, kill: false });
+            (vec![CommandWithOrigin { request: None, ..dequeue }], None)
+        }
+        stored => (Vec::new(), stored),
+    };
+    let (mut command, changed) = match stored {
+        Some(stored) => update_command(api, context, wanted, stored, now).await?,
+        None => (submit_command(api, context, wanted, now).await?, Vec::new()),
+    };
+    let result = match &command {
+        Command::Submit { .. } => ApplyResult::Created,
+        _ if changed.is_empty() => ApplyResult::Unchanged,
+        _ => ApplyResult::Updated,
+    };
+    if let Command::Submit { spec, .. } | Command::Update { spec, next: Some(_), .. } = &mut command {
+        drop_parents_not_yet_created(spec, call);
+    }
+    if let Command::Submit { policy, .. } | Command::Update { policy, .. } = &mut command {
+        policy.needs.retain(|name| !(call.dry_run && call.created_before.contains(name)));
+    }
+    items.push(context.to_proposal_item(command));
+    Ok(ApplyPlan { result, changed, items })
+}
+
+/// Reads the requested definition, and the task that it is for.
+async fn load_requested_and_stored_task(
+    api: &CallerApi,
+    call: &ApplyRequest,
+    now: Timestamp,
+) -> Result<(Task, Option<TaskSnapshot>), ApiError> {
+    let definition = call.definition.clone();
+    let definition = definition
+        .ok_or_else(|| status::invalid_field("definition", "is absent; expected a spec, a document or a patch"))?;
+    let target = optional_task(call.task.clone())?;
+    let patched_task = match (&definition, &target) {
+        (Definition::Patch(_), Some(target)) => Some(load_task(api, target)?),
+        _ => None,
+    };
+    let (zones, base) = (api.zones.clone(), patched_task.as_ref().map(|seen| seen.task.spec.clone()));
+    let read = move || match (definition, base) {
+        (Definition::Spec(spec), _) => Task::from_message(spec, now),
+        (Definition::Document(document), _) => {
+            Document::from_message(&document)?.to_task(&Context::for_network_document(&*zones, now, DEFAULT_NAMESPACE))
+        }
+        (Definition::Patch(patch), Some(base)) => apply_merge_patch(
+            &base,
+            &parse_field("patch", &patch)?,
+            &Context::for_network_document(&*zones, now, &base.namespace),
+        ),
+        (Definition::Patch(_), None) => Err(Rejection::invalid("task", "is absent; a patch needs one")),
+    };
+    let mut wanted = api.compute(read).await??;
+    wanted.late_ok |= call.late_ok;
+    let namespace = wanted.spec.namespace.clone();
+    let stored = match target.or(wanted.spec.name.clone().map(|name| TaskRef::Name { namespace, name })) {
+        _ if patched_task.is_some() => patched_task,
+        Some(target) => match load_task(api, &target) {
+            Err(ApiError(status))
+                if status.code() == tonic::Code::NotFound && matches!(target, TaskRef::Name { .. }) =>
+            {
+                None
+            }
+            stored => Some(stored?),
+        },
+        None => None,
+    };
+    Ok((wanted, stored))
+}
+
+/// Returns the stored task to change. Rejects the creation of a unique task: it is forgotten after its end, so applying the same file again
+/// would run it again.
+fn exclude_unique_tasks(
+    call: &ApplyRequest,
+    wanted: &TaskSpec,
+    stored: Option<TaskSnapshot>,
+) -> Result<Option<TaskSnapshot>, Rejection> {
+    let is_unique = wanted.is_unique();
+    // A unique task that has ended gives up its name to the next task that wants the name.
+    let has_freed_name =
+        |stored: &TaskSnapshot| stored.status.policy.if_exists.is_some() && stored.status.state.is_ended();
+    let is_by_id = matches!(call.task, Some(v1::TaskRef { by: Some(v1::task_ref::By::Id(_)) }));
+    match stored.filter(|stored| is_by_id || !has_freed_name(stored)) {
+        // This call is the dry run of a `Submit`, which may create a unique task.
+        _ if is_unique && call.dry_run && call.generation == Some(0) => Ok(None),
+        None if is_unique => Err(Rejection::invalid(
+            "policy.if_exists",
+            "would run the task each time that it is applied; omit it, or submit the task with flags or POST",
+        )),
+        stored => Ok(stored),
+    }
+}
+
+fn check_preconditions(call: &ApplyRequest, stored: Option<&TaskSnapshot>) -> Result<(), ApiError> {
+    let generation = stored.map_or(0, |stored| stored.status.generation);
+    if call.generation.is_none_or(|expected| expected == generation) && (stored.is_some() || !call.must_exist) {
+        return Ok(());
+    }
+    let problem = match stored {
+        Some(stored) => format!("task {} has generation {generation} now; read it again", stored.id),
+        None => "the task does not exist".to_owned(),
+    };
+    Err(convert::status_from_failure(&v1::Failure {
+        existing_task: stored.map(|stored| stored.id.0),
+        ..convert::failure(FailureKind::Conflict, problem)
+    })
+    .into())
+}
+
+/// Whether a downstream task has ended along with its upstream tasks, and its new definition names an upstream task that can still run.
+fn has_ended_but_has_live_parents(
+    stored: &TaskSnapshot,
+    wanted: &TaskSpec,
+    is_alive: impl Fn(&TaskRef) -> bool,
+) -> bool {
+    let Schedule::After { parents, each: true, .. } = &wanted.schedule else {
+        return false;
+    };
+    let state = stored.status.state;
+    state.is_ended() && state != TaskState::Terminated && parents.iter().any(is_alive)
+}
+
+fn task_exists_and_has_not_ended(api: &CallerApi, task: &TaskRef) -> bool {
+    let view = api.replica.view();
+    let id = reads::resolve_task(&view, &api.caller.access, task).ok();
+    let status = id.and_then(|id| state::read_task_status(&view, id).or_stop());
+    status.is_some_and(|status| !status.state.is_ended())
+}
+
+fn is_created_before(call: &ApplyRequest, task: &TaskRef) -> bool {
+    call.dry_run && matches!(task, TaskRef::Name { name, .. } if call.created_before.contains(name))
+}
+
+/// Removes the upstream tasks that a dry run has only pretended to create.
+fn drop_parents_not_yet_created(spec: &mut TaskSpec, call: &ApplyRequest) {
+    if let Schedule::After { parents, .. } = &mut spec.schedule {
+        parents.retain(|parent| !is_created_before(call, parent));
+        if parents.is_empty() {
+            spec.schedule = Schedule::Manual;
+        }
+    }
+}
+
+async fn submit_command(
+    api: &CallerApi,
+    context: &RequestContext,
+    wanted: Task,
+    now: Timestamp,
+) -> Result<Command, ApiError> {
+    disk_guard::reject_if_disks_low(&api.leadership)?;
+    let (basis, context) = (submit::SubmitContext::new(api, api.replica.view(), now), context.clone());
+    let request = v1::SubmitRequest { task: Some(wanted.to_message()), late_ok: wanted.late_ok, ..Default::default() };
+    let work = move || basis.build_submit_command(&mut CalendarCache::default(), &context, request);
+    Ok(api.compute(work).await??)
+}
+
+/// Returns the `Update` of a task, and the parts that it changes. An unchanged task gets a command too, so that the reply is stored: a
+/// repeated request must not undo what others have changed meanwhile.
+async fn update_command(
+    api: &CallerApi,
+    context: &RequestContext,
+    mut wanted: Task,
+    stored: TaskSnapshot,
+    now: Timestamp,
+) -> Result<(Command, Vec<String>), ApiError> {
+    let (id, state, spec) = (stored.id, stored.status.state, &stored.task.spec);
+    let schedule_set_at = stored.task.last_change().schedule_set_at;
+    let changed = differences(&wanted.spec, wanted.starts_when_accepted, spec, schedule_set_at);
+    if state.is_ended() && !changed.is_empty() {
+        let advice = format!("only a task that can still run can be changed; `schedcli dequeue {id}` frees its name");
+        return Err(Rejection::wrong_state(format!("task {id}"), state.as_str(), advice).into());
+    }
+    if !changed.contains(&"schedule") {
+        // Keep the schedule as it was resolved at acceptance, so that a delay does not start again.
+        wanted.spec.schedule = spec.schedule.clone();
+    }
+    let request = v1::UpdateRequest {
+        generation: stored.status.generation,
+        spec: Some(wanted.to_message()),
+        late_ok: wanted.late_ok,
+        ..Default::default()
+    };
+    let basis = definitions::UpdateContext::read(api, request.spec.as_ref())?;
+    let (zones, context) = (api.zones.clone(), context.clone());
+    let work = move || basis.build_update_command(&zones, stored, &request, &context, now);
+    let command = api.compute(work).await??;
+    Ok((command, changed.into_iter().map(str::to_owned).collect()))
+}
+
+/// Builds the reply of the `Apply` call from the reply to its last command.
+async fn build_apply_reply(
+    api: &CallerApi,
+    reply: &Reply,
+    is_created: bool,
+    changed: Vec<String>,
+) -> Result<ApplyReply, ApiError> {
+    let Reply::Task { id, generation, unchanged, .. } = *reply else {
+        return Err(key_reused_error());
+    };
+    let result = match (is_created, unchanged) {
+        (true, _) => ApplyResult::Created,
+        (false, true) => ApplyResult::Unchanged,
+        (false, false) => ApplyResult::Updated,
+    };
+    let (view, zones, access) = (api.replica.view(), api.zones.clone(), api.caller.access.clone());
+    let leadership = api.leadership.clone();
+    let read = move || {
+        (
+            reads::read_task_with_next_occurrence(&view, &zones, &access, id),
+            find_warnings(&leadership, &view, id, result),
+        )
+    };
+    // The change was made, even if the task is gone by now.
+    let (task, warnings) = api.compute(read).await?;
+    let task = task.unwrap_or_else(|_| v1::Task { id: id.0, generation, ..Default::default() });
+    Ok(ApplyReply { result: result.into(), task: Some(task), generation, changed, warnings })
+}
+
+/// Returns the warnings about an applied task. An unchanged one gets no advice, because files are applied again and again.
+fn find_warnings(leadership: &Leadership, view: &impl View, id: TaskId, result: ApplyResult) -> Vec<String> {
+    let mut found = warnings::for_task(&leadership.auth.shared, view, id).or_stop();
+    if result != ApplyResult::Unchanged {
+        found.extend(warnings::advise(leadership, view, id).or_stop());
+    }
+    found
+}
+
+async fn dry_run(api: &CallerApi, plan: ApplyPlan, now: Timestamp) -> Result<ApplyReply, ApiError> {
+    let ApplyPlan { result, changed, items } = plan;
+    let (view, zones, access) = (api.replica.view(), api.zones.clone(), api.caller.access.clone());
+    let leadership = api.leadership.clone();
+    let work = move || {
+        let mut tables = StagedView::new(&view);
+        let Reply::Task { id, .. } = apply_to_staged_tables(&mut tables, now, items)? else {
+            return Err(status::internal_error("a dry run without a task"));
+        };
+        let warnings = find_warnings(&leadership, &tables, id, result);
+        reads::read_task_with_next_occurrence(&tables, &zones, &access, id).map(|task| (task, warnings))
+    };
+    let (mut task, warnings) = api.compute(work).await??;
+    if result == ApplyResult::Created {
+        task.id = 0;
+    }
+    Ok(ApplyReply { result: result.into(), generation: task.generation, task: Some(task), changed, warnings })
+}

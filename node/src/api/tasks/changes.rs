@@ -1,0 +1,399 @@
+//! Changes of tasks, runs and the scheduler. The leader validates and computes them, and proposes them under the caller's request key.
+
+use super::warnings;
+use crate::api::idempotency::RequestContext;
+use crate::api::reads::{self, complete_task_reply, task_and_status};
+use crate::api::{ApiContext, CallerApi};
+use crate::leader::cluster::disk_guard;
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::StopOnFault;
+use crate::status::ApiError;
+use crate::zones::SystemZones;
+use crate::{state, status};
+use sched_core::apply::{LogPosition, apply_entry};
+use sched_core::call::Call;
+use sched_core::command::{Command, DueOccurrences, Reply};
+use sched_core::ids::{TaskId, TaskRef};
+use sched_core::plan::{due_before_reschedule, first_run, missed_during_pause, plan_backfill, run_time_on_resume};
+use sched_core::schedule::{Calendars, Occurrences, Schedule};
+use sched_core::tables::{StagedView, View};
+use sched_core::task::{NextRun, Policy, Task, TaskStatus, compile_schedule, validate};
+use sched_core::{CommandWithOrigin, Entry, Rejection, Timestamp};
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::redact::check_params_not_redacted;
+use sched_proto::v1::{
+    BackfillReply, BackfillRequest, CancelAllReply, CancelAllRequest, CancelRequest, ClearSpoolReply,
+    ClearSpoolRequest, DequeueRequest, DrainWorkerReply, DrainWorkerRequest, ForgetWorkerReply, ForgetWorkerRequest,
+    MoveRequest, PauseRequest, ResetClockReply, ResetClockRequest, ResolveRequest, ResumeRequest, RetryRequest,
+    RunReply, ShutdownReply, ShutdownRequest, StartReply, StartRequest, TaskReply, TriggerRequest, UndrainWorkerReply,
+    UndrainWorkerRequest, move_request,
+};
+use sched_raft::ProposeError;
+
+/// How often to compute a change again when concurrent changes of the task conflict with it.
+pub(crate) const TRIES_ON_CONFLICT_MAX: usize = 5;
+
+pub(crate) fn task_reply(reply: &Reply) -> Result<TaskReply, ApiError> {
+    to_wire::task_reply(reply).ok_or_else(key_reused_error)
+}
+
+fn run_reply(reply: &Reply) -> Result<RunReply, ApiError> {
+    to_wire::run_reply(reply).ok_or_else(key_reused_error)
+}
+
+/// Returns the error for a request key whose stored reply belongs to another call.
+pub(crate) fn key_reused_error() -> ApiError {
+    Rejection::invalid("request", "this request key was used for another call; use a new one").into()
+}
+
+pub(crate) async fn dequeue(api: &CallerApi, mut call: DequeueRequest) -> Result<TaskReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    task_reply(&context.propose(api, Command::Dequeue { task, kill: call.kill }).await?)
+}
+
+pub(crate) async fn trigger(api: &CallerApi, mut call: TriggerRequest) -> Result<RunReply, ApiError> {
+    disk_guard::reject_if_disks_low(&api.leadership)?;
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let params = from_wire::trigger_params(call.params);
+    validate::validate_trigger_params(&params).and_then(|()| check_params_not_redacted(&params))?;
+    if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), Call::Trigger)? {
+        return run_reply(&reply);
+    }
+    if check_params(api, &task, &params).await.is_err() {
+        // A new leader may not have applied the newest definition yet.
+        api.read_barrier().await?;
+        check_params(api, &task, &params).await?;
+    }
+    let mut reply = run_reply(&context.propose(api, Command::Trigger { task, params }).await?)?;
+    if let Some(status) = state::read_task_status(&api.replica.view(), TaskId(reply.task)).or_stop() {
+        reply.warnings.extend(warnings::check_workers(&api.leadership, &status));
+    }
+    Ok(reply)
+}
+
+/// Checks values against the declarations of a task.
+async fn check_params(api: &CallerApi, task: &TaskRef, values: &[(String, String)]) -> Result<(), ApiError> {
+    let view = api.replica.view();
+    let (task, _) = task_and_status(&view, reads::resolve_task(&view, &api.caller.access, task)?)?;
+    if task.spec.params.is_empty() && values.is_empty() {
+        return Ok(());
+    }
+    let values = values.to_vec();
+    let check = move || sched_proto::params::check_request(&task.spec, &values);
+    Ok(api.compute(check).await??)
+}
+
+pub(crate) async fn retry(api: &CallerApi, mut call: RetryRequest) -> Result<RunReply, ApiError> {
+    disk_guard::reject_if_disks_low(&api.leadership)?;
+    let context = api.take_request_key(&mut call)?;
+    let run = from_wire::run_id(call.run)?;
+    run_reply(&context.propose(api, Command::Retry { run }).await?)
+}
+
+pub(crate) async fn resolve_lost_run(api: &CallerApi, mut call: ResolveRequest) -> Result<RunReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let run = from_wire::run_id(call.run)?;
+    let resolution = from_wire::lost_run_outcome(call.resolution)?;
+    tracing::warn!(%run, resolution = resolution.as_str(), "lost run resolved by an operator");
+    run_reply(&context.propose(api, Command::Resolve { run, resolution }).await?)
+}
+
+/// Sets the state's time back to leader time, which a majority's clocks confirm.
+pub(crate) async fn reset_clock(api: &CallerApi, mut call: ResetClockRequest) -> Result<ResetClockReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let Some(to) = api.leadership.term().and_then(|term| term.rewind_target()) else {
+        return Err(Rejection::wrong_state(
+            "the time of the state",
+            "not known to be ahead of the clocks of a majority",
+            "nothing to reset; `schedcli check` shows which clocks differ",
+        )
+        .into());
+    };
+    tracing::warn!(%to, "state's time set back by an operator");
+    context.propose(api, Command::ResetClock { to }).await?;
+    Ok(ResetClockReply { now_unix_ms: to.as_millis() })
+}
+
+pub(crate) async fn cancel(api: &CallerApi, mut call: CancelRequest) -> Result<RunReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let run = from_wire::run_id(call.run)?;
+    run_reply(&context.propose(api, Command::Cancel { run }).await?)
+}
+
+pub(crate) async fn cancel_all(api: &CallerApi, mut call: CancelAllRequest) -> Result<CancelAllReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let only_backfills = call.backfills;
+    let Reply::Runs(runs) = context.propose(api, Command::CancelAll { task, only_backfills }).await? else {
+        return Err(key_reused_error());
+    };
+    let runs = runs.into_iter().map(to_wire::run_id).collect();
+    Ok(CancelAllReply { runs })
+}
+
+pub(crate) async fn pause(api: &CallerApi, mut call: PauseRequest) -> Result<TaskReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let until = call.until_unix_ms.map(|ms| from_wire::instant("until", ms)).transpose()?;
+    validate::validate_text("note", &call.note)?;
+    let note = call.note;
+    let reply = context.propose(api, Command::Pause { task, until, note }).await?;
+    Ok(complete_task_reply(api, task_reply(&reply)?).await)
+}
+
+pub(crate) async fn shut_down_scheduler(api: &CallerApi, mut call: ShutdownRequest) -> Result<ShutdownReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    validate::validate_text("message", &call.message)?;
+    context.propose(api, Command::Shutdown { message: call.message }).await?;
+    Ok(ShutdownReply {})
+}
+
+pub(crate) async fn start_scheduler(api: &CallerApi, mut call: StartRequest) -> Result<StartReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    context.propose(api, Command::Start).await?;
+    Ok(StartReply {})
+}
+
+pub(crate) async fn drain_worker(api: &CallerApi, mut call: DrainWorkerRequest) -> Result<DrainWorkerReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    validate::validate_name("worker", &call.worker)?;
+    validate::validate_text("note", &call.note)?;
+    let (worker, note) = (call.worker, call.note);
+    context.propose(api, Command::DrainWorker { worker, note }).await?;
+    Ok(DrainWorkerReply {})
+}
+
+pub(crate) async fn undrain_worker(
+    api: &CallerApi,
+    mut call: UndrainWorkerRequest,
+) -> Result<UndrainWorkerReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    validate::validate_name("worker", &call.worker)?;
+    context.propose(api, Command::UndrainWorker { worker: call.worker }).await?;
+    Ok(UndrainWorkerReply {})
+}
+
+pub(crate) async fn forget_worker(
+    api: &CallerApi,
+    mut call: ForgetWorkerRequest,
+) -> Result<ForgetWorkerReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    validate::validate_name("worker", &call.worker)?;
+    context.propose(api, Command::ForgetWorker { worker: call.worker }).await?;
+    Ok(ForgetWorkerReply {})
+}
+
+/// Clears the spool in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues
+/// where the first one stopped.
+pub(crate) async fn clear_spool(api: &CallerApi, mut call: ClearSpoolRequest) -> Result<ClearSpoolReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let upto = api.metadata().spool_tail;
+    Ok(ClearSpoolReply { removed: propose_in_steps(api, context, Command::ClearSpool { upto }).await? })
+}
+
+/// Repeats a bounded command until nothing is left, and returns the sum of its counts. Only the first step has the request key.
+pub(crate) async fn propose_in_steps(
+    api: &ApiContext,
+    mut context: RequestContext,
+    command: Command,
+) -> Result<u64, ApiError> {
+    let mut total = 0;
+    loop {
+        let Reply::Count { count, more } = context.propose(api, command.clone()).await? else {
+            return Err(key_reused_error());
+        };
+        context.key = None;
+        total += count;
+        if !more {
+            return Ok(total);
+        }
+    }
+}
+
+/// Snapshot of a task, from which a change is computed.
+#[derive(Clone)]
+pub(crate) struct TaskSnapshot {
+    pub(crate) id: TaskId,
+    pub(crate) task: Task,
+    pub(crate) status: TaskStatus,
+    calendars: Calendars,
+}
+
+impl TaskSnapshot {
+    /// Returns the due occurrences that the task loses to a new schedule that begins with `next`.
+    pub(crate) fn due_occurrences(&self, zones: &SystemZones, next: NextRun, now: Timestamp) -> Option<DueOccurrences> {
+        let recurrence = compile_schedule(&self.task.spec, zones).ok()?;
+        due_before_reschedule(&self.status, &mut Occurrences::new(&recurrence, &self.calendars), next, now)
+    }
+}
+
+/// Returns a task as the caller may see it.
+pub(crate) fn load_task(api: &CallerApi, task: &TaskRef) -> Result<TaskSnapshot, ApiError> {
+    let view = &api.replica.view();
+    let id = reads::resolve_task(view, &api.caller.access, task)?;
+    let (task, status) = task_and_status(view, id)?;
+    let calendars = CalendarCache::default().for_task(view, &*api.zones, &status).or_stop();
+    Ok(TaskSnapshot { id, task, status, calendars })
+}
+
+/// Computes and proposes a change. Retries if the task changed meanwhile. A repeated call computes nothing.
+pub(crate) async fn propose_with_retry<T>(
+    api: &CallerApi,
+    context: &RequestContext,
+    task: TaskRef,
+    call: Call,
+    pinned: bool,
+    on_wire: fn(&Reply) -> Result<T, ApiError>,
+    compute: impl Fn(&SystemZones, TaskSnapshot, Timestamp) -> Result<Command, Rejection> + Clone + Send + 'static,
+) -> Result<T, ApiError> {
+    for _ in 0..TRIES_ON_CONFLICT_MAX {
+        if let Some(reply) = context.reply_for_repeated_request(&api.replica.view(), call)? {
+            return on_wire(&reply);
+        }
+        let seen = load_task(api, &task)?;
+        let now = api.leader_time().await?;
+        let (compute, zones) = (compute.clone(), api.zones.clone());
+        let work = move || compute(&zones, seen, now);
+        let command = api.compute(work).await??;
+        match context.propose(api, command).await {
+            Err(ProposeError::Reject(Rejection::Conflict { .. })) if !pinned => {}
+            result => return on_wire(&result?),
+        }
+    }
+    Err(status::overloaded("the task changes too often", 100).into())
+}
+
+pub(crate) async fn reschedule_task(api: &CallerApi, mut call: MoveRequest) -> Result<TaskReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let start =
+        call.start.ok_or_else(|| status::invalid_field("start", "is absent; expected an instant or a delay"))?;
+    let (late_ok, pinned) = (call.late_ok, call.generation);
+    let reply =
+        propose_with_retry(api, &context, task, Call::Move, pinned.is_some(), task_reply, move |zones, seen, now| {
+            let at = match start {
+                move_request::Start::AtUnixMs(ms) => from_wire::instant("start.at", ms)?,
+                move_request::Start::InMs(ms) => {
+                    let delay = Schedule::In { delay_ms: ms };
+                    match delay.resolve_delay(now) {
+                        Schedule::At(at) => at,
+                        _ => now,
+                    }
+                }
+            };
+            build_move_command(zones, seen, pinned, at, late_ok, now)
+        })
+        .await?;
+    Ok(complete_task_reply(api, reply).await)
+}
+
+/// Returns the command that moves a task's start.
+fn build_move_command(
+    zones: &SystemZones,
+    seen: TaskSnapshot,
+    pinned: Option<u64>,
+    at: Timestamp,
+    late_ok: bool,
+    now: Timestamp,
+) -> Result<Command, Rejection> {
+    let TaskSnapshot { id, mut task, status, calendars } = seen.clone();
+    let schedule = match task.spec.schedule {
+        Schedule::Now | Schedule::At(_) | Schedule::In { .. } | Schedule::After { each: false, .. } => Schedule::At(at),
+        Schedule::Before { before_ms, .. } => Schedule::Before { event: at, before_ms },
+        Schedule::Every { every_ms, .. } => Schedule::Every { every_ms, anchor: at },
+        Schedule::Rrule { rules, rdates, exdates, zone, dst, .. } => {
+            let dtstart = from_wire::floor_to_second(at);
+            Schedule::Rrule { rules, dtstart, rdates, exdates, zone, dst }
+        }
+        Schedule::Cron { .. } | Schedule::Manual | Schedule::After { each: true, .. } => {
+            return Err(Rejection::invalid(
+                "task",
+                format!("task {id} is {}, which has no start to move", task.spec.schedule),
+            ));
+        }
+    };
+    task.spec.schedule = schedule.clone();
+    // Validate against empty defaults. With the task's own policy as the defaults, the entries of its lists would be added twice.
+    validate::validate_task_spec(&task.spec, &Policy::default())?;
+    let recurrence = compile_schedule(&task.spec, zones)?;
+    // `apply` rejects the change if the task has ended or changed by then.
+    let occurrences = Occurrences::new(&recurrence, &calendars);
+    let next = first_run(&schedule, &occurrences, &status.policy, late_ok, now)?;
+    let generation = pinned.unwrap_or(status.generation);
+    Ok(Command::Move { task: TaskRef::Id(id), generation, schedule, next, due: seen.due_occurrences(zones, next, now) })
+}
+
+pub(crate) async fn resume(api: &CallerApi, mut call: ResumeRequest) -> Result<TaskReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let reply = propose_with_retry(api, &context, task, Call::Resume, false, task_reply, |zones, seen, now| {
+        let (next, paused) = match compile_schedule(&seen.task.spec, zones) {
+            Ok(recurrence) => {
+                let mut due = Occurrences::new(&recurrence, &seen.calendars);
+                let next = run_time_on_resume(&due, now);
+                (next, missed_during_pause(&seen.status, &mut due, now))
+            }
+            // The schedule does not compile here, for example for lack of its time zone. The ticker continues the search.
+            Err(_) => {
+                let gave_up = NextRun::GaveUp { retry_at: now, searched_until: now };
+                (gave_up, None)
+            }
+        };
+        Ok(Command::Resume { task: TaskRef::Id(seen.id), generation: seen.status.generation, next, paused })
+    })
+    .await?;
+    Ok(complete_task_reply(api, reply).await)
+}
+
+pub(crate) async fn backfill(api: &CallerApi, mut call: BackfillRequest) -> Result<BackfillReply, ApiError> {
+    disk_guard::reject_if_disks_low(&api.leadership)?;
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let from = from_wire::instant("from", call.from_unix_ms)?;
+    let to = from_wire::instant("to", call.to_unix_ms)?;
+    let (at_once, repeat) = (call.at_once, call.repeat);
+    let on_wire = |reply: &Reply| to_wire::backfill_reply(reply).ok_or_else(key_reused_error);
+    let compute = move |zones: &SystemZones, seen: TaskSnapshot, now: Timestamp| -> Result<Command, Rejection> {
+        let recurrence = compile_schedule(&seen.task.spec, zones)?;
+        Ok(Command::Backfill {
+            task: TaskRef::Id(seen.id),
+            generation: seen.status.generation,
+            times: plan_backfill(&Occurrences::new(&recurrence, &seen.calendars), from, to, now)?,
+            at_once,
+            repeat,
+        })
+    };
+    if !call.dry_run {
+        return propose_with_retry(api, &context, task, Call::Backfill, false, on_wire, compute).await;
+    }
+    api.read_barrier().await?;
+    let now = api.leader_time().await?;
+    let seen = load_task(api, &task)?;
+    let (view, zones) = (api.replica.view(), api.zones.clone());
+    let work = move || -> Result<Reply, ApiError> {
+        let item = context.to_proposal_item(compute(&zones, seen, now)?);
+        apply_to_staged_tables(&mut StagedView::new(&view), now, vec![item])
+    };
+    let mut reply = on_wire(&api.compute(work).await??)?;
+    for planned in &mut reply.runs {
+        planned.run = None;
+    }
+    Ok(reply)
+}
+
+/// Applies items without their request keys, and returns the reply to the last one.
+pub(crate) fn apply_to_staged_tables(
+    tables: &mut StagedView<impl View>,
+    now: Timestamp,
+    items: Vec<CommandWithOrigin>,
+) -> Result<Reply, ApiError> {
+    let items = items.into_iter().map(|item| CommandWithOrigin { request: None, ..item }).collect();
+    // Any log position will do: it is only used to name attempts and lines of the audit log.
+    let outcomes = apply_entry(tables, LogPosition { index: 1, term: 0 }, &Entry { term: 0, now, items });
+    match outcomes.or_stop().pop().map(|outcome| outcome.reply) {
+        Some(reply) => Ok(reply?),
+        None => Err(status::internal_error("a dry run without a command").into()),
+    }
+}

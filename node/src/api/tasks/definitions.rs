@@ -1,0 +1,292 @@
+//! Updates and revisions of task definitions, deletion of history, and cluster settings.
+
+use super::changes::{TaskSnapshot, key_reused_error, propose_with_retry, task_reply};
+use super::submit::jitter_seed;
+use super::warnings;
+use crate::api::idempotency::RequestContext;
+use crate::api::{CallerApi, reads, redact};
+use crate::auth::rules::check_task;
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::{StopOnFault, offload};
+use crate::state;
+use crate::status::ApiError;
+use crate::zones::SystemZones;
+use sched_core::access::NamespaceRules;
+use sched_core::call::Call;
+use sched_core::command::{Command, Reply};
+use sched_core::config::Config;
+use sched_core::history::revisions::read_revisions;
+use sched_core::ids::{RunId, TaskId, TaskRef};
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, TASK_CALENDARS_MAX};
+use sched_core::plan::{first_run, keeps_due_cursor};
+use sched_core::run::RunOutcome;
+use sched_core::schedule::{Calendars, Occurrences, Schedule};
+use sched_core::tables::{Table, View, decode_trailing_number, keys};
+use sched_core::task::{Policy, Task, TaskSpec, compile_schedule, validate};
+use sched_core::{Rejection, StorageFault, Timestamp};
+use sched_document::differences;
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::v1::{
+    self, ConfigReply, DeleteHistoryReply, DeleteHistoryRequest, GetConfigRequest, RunState, SetConfigRequest,
+    TaskReply, UpdateRequest,
+};
+
+/// Index entries of ended runs read per round.
+const INDEX_READS_PER_ROUND_MAX: usize = 4096;
+
+pub(crate) async fn update(api: &CallerApi, mut call: UpdateRequest) -> Result<TaskReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task.clone())?;
+    if call.generation == 0 {
+        let problem = "is missing; expected the generation of the definition that you read";
+        return Err(Rejection::invalid("generation", problem).into());
+    }
+    let basis = UpdateContext::read(api, call.spec.as_ref())?;
+    let by = context.clone();
+    let reply = propose_with_retry(api, &context, task, Call::Update, true, task_reply, move |zones, seen, now| {
+        basis.build_update_command(zones, seen, &call, &by, now)
+    })
+    .await?;
+    let warnings = warnings::for_task(api, &api.replica.view(), TaskId(reply.id)).or_stop();
+    Ok(reads::complete_task_reply(api, TaskReply { warnings, ..reply }).await)
+}
+
+/// What the leader needs to know to validate and complete a new definition.
+#[derive(Clone)]
+pub(crate) struct UpdateContext {
+    /// Default policies.
+    defaults: Policy,
+    rules: NamespaceRules,
+    /// The calendars that the definition names.
+    calendars: Calendars,
+}
+
+impl UpdateContext {
+    pub(crate) fn read(api: &CallerApi, spec: Option<&v1::TaskSpec>) -> Result<Self, ApiError> {
+        let view = api.replica.view();
+        // The name is a placeholder; only the namespace is used.
+        let namespace = spec.map(|spec| spec.namespace.clone()).unwrap_or_default();
+        let (namespace, _) = from_wire::calendar_name(namespace, "any".to_owned())?;
+        api.caller.access.check_call(Call::Update, Some(&namespace))?;
+        let bounds = spec.and_then(|spec| spec.bounds.as_ref());
+        let names = bounds.map_or(&[][..], |bounds| &bounds.calendars);
+        let names = &names[..names.len().min(TASK_CALENDARS_MAX)];
+        Ok(Self {
+            defaults: Config::read(&view).or_stop().policy_defaults(),
+            rules: NamespaceRules::read(&view, &namespace).or_stop(),
+            calendars: CalendarCache::default().get_or_compile(&view, &*api.zones, &namespace, names).or_stop(),
+        })
+    }
+
+    /// Returns the command that updates a task's definition.
+    pub(crate) fn build_update_command(
+        &self,
+        zones: &SystemZones,
+        seen: TaskSnapshot,
+        call: &UpdateRequest,
+        context: &RequestContext,
+        now: Timestamp,
+    ) -> Result<Command, Rejection> {
+        let stored = &seen.task.spec;
+        let mut spec = from_wire::task_spec(keep_stored_dtstart(call.spec.clone().unwrap_or_default(), stored), now)?;
+        if let Some(jitter) = &mut spec.bounds.jitter {
+            // Keep the seed, so that a renamed task keeps its times.
+            jitter.seed = match stored.bounds.jitter {
+                Some(before) => before.seed,
+                None => jitter_seed(spec.name.as_deref(), context),
+            };
+        }
+        if spec == *stored {
+            // The definition is unchanged. Propose it anyway, so that `apply` stores the reply for a repeated request.
+            return Ok(Command::Update {
+                task: TaskRef::Id(seen.id),
+                generation: call.generation,
+                spec: Box::new(spec),
+                policy: Box::new(seen.status.policy),
+                next: None,
+                due: None,
+            });
+        }
+        let policy =
+            validate::validate_task_spec(&spec, &stored.defaults_for_update(&seen.status.policy, &self.defaults))?;
+        check_task(&self.rules, &spec, &policy)?;
+        // `H` in a cron expression depends on the name.
+        let is_renamed = spec.name != stored.name && matches!(spec.schedule, Schedule::Cron { .. });
+        let (next, due) = if spec.schedule == stored.schedule && spec.bounds == stored.bounds && !is_renamed {
+            (None, None)
+        } else {
+            let recurrence = compile_schedule(&spec, zones)?;
+            if matches!(spec.schedule, Schedule::In { .. }) {
+                spec.schedule = spec.schedule.resolve_delay(now);
+            }
+            let occurrences = Occurrences::new(&recurrence, &self.calendars);
+            let first = first_run(&spec.schedule, &occurrences, &policy, call.late_ok, now)?;
+            if keeps_due_cursor(&seen.status, (stored, &spec), &occurrences, now) {
+                (Some(seen.status.next), None)
+            } else {
+                (Some(first), seen.due_occurrences(zones, first, now))
+            }
+        };
+        Ok(Command::Update {
+            task: TaskRef::Id(seen.id),
+            generation: call.generation,
+            spec: Box::new(spec),
+            policy: Box::new(policy),
+            next,
+            due,
+        })
+    }
+}
+
+/// Keeps the stored start of recurrence rules that do not state one.
+fn keep_stored_dtstart(mut wire: v1::TaskSpec, stored: &TaskSpec) -> v1::TaskSpec {
+    if let (Some(v1::schedule::Form::Rrule(rule)), Schedule::Rrule { dtstart, .. }) =
+        (wire.schedule.as_mut().and_then(|schedule| schedule.form.as_mut()), &stored.schedule)
+    {
+        rule.dtstart_unix_ms.get_or_insert(dtstart.as_millis());
+    }
+    wire
+}
+
+pub(crate) async fn list_revisions(
+    api: &CallerApi,
+    call: v1::ListRevisionsRequest,
+) -> Result<v1::ListRevisionsReply, ApiError> {
+    let task = from_wire::task_ref(call.task)?;
+    let (view, access) = api.read(Call::ListRevisions).await?;
+    let id = reads::resolve_task(&view, &access, &task)?;
+    let (current, _) = reads::task_and_status(&view, id)?;
+    let earlier = read_revisions(&view, id, &current).or_stop();
+    let mut all = vec![current];
+    all.extend(earlier.into_iter().map(|(task, _)| task));
+    let to_revision = |(index, task): (usize, &Task)| {
+        let change = task.last_change();
+        let before = all.get(index + 1).unwrap_or(task);
+        let changed = differences(&task.spec, false, &before.spec, change.at);
+        v1::Revision {
+            number: change.revision,
+            at_unix_ms: change.at.as_millis(),
+            by: change.by,
+            spec: Some(redact::redact_spec(&access, to_wire::task_spec(&task.spec))),
+            changed: changed.into_iter().map(str::to_owned).collect(),
+        }
+    };
+    let revisions = all.iter().enumerate().map(to_revision).collect();
+    Ok(v1::ListRevisionsReply { revisions })
+}
+
+/// Deletes in bounded steps. Only the first uses the caller's request key. A repeated call gets its stored reply and continues where the
+/// first one stopped.
+pub(crate) async fn delete_history(
+    api: &CallerApi,
+    mut call: DeleteHistoryRequest,
+) -> Result<DeleteHistoryReply, ApiError> {
+    let mut context = api.take_request_key(&mut call)?;
+    let task = from_wire::task_ref(call.task)?;
+    let before = call.before_unix_ms.map(|ms| from_wire::instant("before", ms)).transpose()?;
+    let outcomes = outcomes_for_state(call.state)?;
+    let before = before.unwrap_or(Timestamp::MAX);
+    // Delete ledger lines only together with runs of all outcomes: lines about missed and skipped occurrences have no outcome.
+    let mut lines_before = (outcomes.len() == 2).then_some(before);
+    let id = reads::resolve_task(&api.replica.view(), &api.caller.access, &task)?;
+    let mut scan = HistoryScan { task: id, outcomes, before, from: None };
+    let mut reply = DeleteHistoryReply::default();
+    loop {
+        let view = api.replica.view();
+        let (runs, kept) = offload(move || scan.next_batch(&view).map(|runs| (runs, scan))).await?.or_stop();
+        scan = kept;
+        let is_last = scan.outcomes.is_empty();
+        if !runs.is_empty() || context.key.is_some() {
+            let command = Command::DeleteHistory { task: TaskRef::Id(id), runs, lines_before: lines_before.take() };
+            let done = context.propose(api, command).await;
+            context.key = None;
+            match done? {
+                Reply::History { runs, lines } => {
+                    reply.runs += runs;
+                    reply.ledger_lines += lines;
+                }
+                _ => return Err(key_reused_error()),
+            }
+        }
+        if is_last {
+            tracing::info!(task = %id, runs = reply.runs, ledger_lines = reply.ledger_lines, "history deleted");
+            return Ok(reply);
+        }
+    }
+}
+
+fn outcomes_for_state(state: i32) -> Result<Vec<RunOutcome>, ApiError> {
+    match RunState::try_from(state) {
+        Ok(RunState::Unspecified) => Ok(vec![RunOutcome::Finished, RunOutcome::Failed]),
+        Ok(RunState::Finished) => Ok(vec![RunOutcome::Finished]),
+        Ok(RunState::Failed) => Ok(vec![RunOutcome::Failed]),
+        _ => Err(Rejection::invalid(
+            "state",
+            format!("{state} is not an end state; expected FINISHED, or FAILED, which includes TERMINATED"),
+        )
+        .into()),
+    }
+}
+
+/// Scan of a task's ended runs.
+struct HistoryScan {
+    task: TaskId,
+    /// Outcomes still to scan, starting with the last.
+    outcomes: Vec<RunOutcome>,
+    before: Timestamp,
+    /// Position in the current outcome's index.
+    from: Option<Vec<u8>>,
+}
+
+impl HistoryScan {
+    /// Returns the numbers of the next runs to delete.
+    fn next_batch(&mut self, view: &impl View) -> Result<Vec<u64>, StorageFault> {
+        let Some(outcome) = self.outcomes.last().copied() else {
+            return Ok(Vec::new());
+        };
+        let (first, to) = keys::EndedOfTask::with(self.task).with(outcome).all();
+        let from = self.from.take().unwrap_or(first);
+        let (mut numbers, mut read, mut last) = (Vec::new(), 0, None);
+        for (key, _) in view.scan(Table::Ended, &from, &to, INDEX_READS_PER_ROUND_MAX)? {
+            if numbers.len() == ITEMS_PER_COMMAND_MAX {
+                break;
+            }
+            read += 1;
+            let number = decode_trailing_number(&key);
+            let number = number.ok_or_else(|| StorageFault::Inconsistent("key of an ended run of a task".into()))?;
+            let run = state::read_run(view, RunId::new(self.task, number))?;
+            if run.is_some_and(|run| run.ended_at.is_some_and(|at| at < self.before)) {
+                numbers.push(number);
+            }
+            last = Some(key);
+        }
+        match last {
+            Some(mut last) if read == INDEX_READS_PER_ROUND_MAX || numbers.len() == ITEMS_PER_COMMAND_MAX => {
+                last.push(0);
+                self.from = Some(last);
+            }
+            _ => drop(self.outcomes.pop()),
+        }
+        Ok(numbers)
+    }
+}
+
+pub(crate) async fn get_config(api: &CallerApi, _: GetConfigRequest) -> Result<ConfigReply, ApiError> {
+    let (view, _) = api.read(Call::GetConfig).await?;
+    Ok(to_wire::config(&Config::read(&view).or_stop()))
+}
+
+pub(crate) async fn set_config(api: &CallerApi, mut call: SetConfigRequest) -> Result<ConfigReply, ApiError> {
+    let context = api.take_request_key(&mut call)?;
+    let (set, unset) = from_wire::config_change(&call.set, &call.unset)?;
+    let command = Command::Configure { set: Box::new(set), unset };
+    let done = context.propose(api, command).await;
+    let reply = to_wire::config_reply(&done?).ok_or_else(key_reused_error)?;
+    for param in &call.set {
+        tracing::info!(setting = param.key, value = param.value, "setting changed");
+    }
+    for setting in &call.unset {
+        tracing::info!(setting, "setting reset to its default");
+    }
+    Ok(reply)
+}

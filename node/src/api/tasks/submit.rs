@@ -1,0 +1,384 @@
+//! Submission of tasks: one or several.
+
+use super::warnings;
+use crate::api::idempotency::RequestContext;
+use crate::api::{ApiContext, CallerApi};
+use crate::auth::rules::check_task;
+use crate::auth::{Caller, origin};
+use crate::leader::cluster::disk_guard;
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::StopOnFault;
+use crate::status;
+use crate::zones::SystemZones;
+use sched_core::access::NamespaceRules;
+use sched_core::call::Call;
+use sched_core::command::{Command, CommandWithOrigin, Reply};
+use sched_core::config::Config;
+use sched_core::ids::{DEFAULT_NAMESPACE, RequestKey};
+use sched_core::plan::{WorkerRequirements, first_run};
+use sched_core::schedule::{Occurrences, Schedule};
+use sched_core::tables::View;
+use sched_core::task::{Policy, compile_schedule, validate};
+use sched_core::{Rejection, TaskId, Timestamp};
+use sched_document::{Context, Document};
+use sched_proto::convert::{self, from_wire, to_wire};
+use sched_proto::limits::SUBMIT_MANY_ITEMS_MAX;
+use sched_proto::v1::{
+    Failure, FailureKind, SubmitManyReply, SubmitManyRequest, SubmitRequest, SubmitResult, TaskReply, action::Kind,
+    schedule::Form, submit_result,
+};
+use std::sync::Arc;
+use tonic::Status;
+
+/// When to assign the run of a task that is due immediately.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum AssignMode {
+    /// In the entry that accepts the task, if a slot is free. Only for a single task.
+    Now,
+    /// By the dispatcher, so that many tasks share its entry.
+    Later,
+}
+
+/// Submits one task.
+pub(crate) async fn submit_one(api: &CallerApi, request: SubmitRequest) -> Result<TaskReply, Status> {
+    match submit_batch(api, vec![request], AssignMode::Now).await.pop() {
+        Some(Ok(reply)) => Ok(reply),
+        Some(Err(failure)) => Err(convert::status_from_failure(&failure)),
+        None => Err(status::internal_error("a submit without a result")),
+    }
+}
+
+/// Submits several tasks, each of which is accepted or rejected separately.
+pub(crate) async fn submit_many(api: &CallerApi, request: SubmitManyRequest) -> Result<SubmitManyReply, Status> {
+    if request.items.len() > SUBMIT_MANY_ITEMS_MAX {
+        let problem = format!("{} given, at most {SUBMIT_MANY_ITEMS_MAX}", request.items.len());
+        return Err(status::invalid_field("items", problem));
+    }
+    let results = submit_batch(api, request.items, AssignMode::Later).await;
+    Ok(SubmitManyReply { results: results.into_iter().map(to_submit_result).collect() })
+}
+
+fn to_submit_result(item: Result<TaskReply, Failure>) -> SubmitResult {
+    let result = match item {
+        Ok(reply) => submit_result::Result::Accepted(reply),
+        Err(failure) => submit_result::Result::Refused(failure),
+    };
+    SubmitResult { result: Some(result) }
+}
+
+/// Validates tasks, proposes the valid ones together, and returns one result per task, in order.
+async fn submit_batch(
+    api: &CallerApi,
+    requests: Vec<SubmitRequest>,
+    assign: AssignMode,
+) -> Vec<Result<TaskReply, Failure>> {
+    let count = requests.len();
+    let advised: Vec<usize> = (0..count).filter(|index| requests[*index].advise).collect();
+    if let Err(full) = disk_guard::reject_if_disks_low(&api.leadership) {
+        return vec![Err(convert::failure_from_reject(&full)); count];
+    }
+    let Ok(requests) = read_documents(api, requests).await else {
+        return vec![Err(task_preparation_failure()); count];
+    };
+    let now = if requests.iter().flatten().any(depends_on_time) {
+        match api.leader_time().await {
+            Ok(now) => now,
+            Err(reject) => return vec![Err(convert::failure_from_reject(&reject)); count],
+        }
+    } else {
+        api.clock.now()
+    };
+    // The leader's tables contain everything acknowledged.
+    let basis = SubmitContext::new(api, api.replica.shared_view(), now);
+    let is_expensive = requests.iter().flatten().any(is_expensive_to_prepare);
+    let mut calendars = CalendarCache::default();
+    let shared = api.shared.clone();
+    let prepare = move |request: Result<SubmitRequest, Rejection>| {
+        let item = basis.prepare(&mut calendars, request?)?;
+        let warnings = match &item.command {
+            Command::Submit { spec, policy, .. } => {
+                warnings::for_definition(&shared, &basis.view, spec, policy).or_stop()
+            }
+            _ => Vec::new(),
+        };
+        Ok::<_, Rejection>((item, warnings))
+    };
+    let prepared = if is_expensive {
+        match api.auth.effort.run_each(api.caller.principal, requests, prepare).await {
+            Ok(prepared) => prepared,
+            Err(_) => return vec![Err(task_preparation_failure()); count],
+        }
+    } else {
+        requests.into_iter().map(prepare).collect()
+    };
+    let (mut items, mut answers) = (Vec::with_capacity(count), Vec::with_capacity(count));
+    for item in prepared {
+        answers.push(match item {
+            Ok((item, warnings)) => {
+                items.push(item);
+                Ok(warnings)
+            }
+            Err(reject) => Err(convert::failure_from_reject(&reject)),
+        });
+    }
+    let term = api.leadership.term().filter(|_| assign == AssignMode::Now);
+    let reservation =
+        term.as_ref().and_then(|term| term.registry.reserve(&immediate_run_requirements(items.first()?)?));
+    let sessions = reservation.iter().map(|reservation| reservation.session);
+    items.extend(sessions.map(|session| CommandWithOrigin::from_leader(Command::AssignSubmitted { session })));
+    let mut results =
+        if items.is_empty() { Vec::new() } else { api.propose(origin::current(), items).await }.into_iter();
+    let mut replies: Vec<_> = answers
+        .into_iter()
+        .map(|answer: Result<Vec<String>, Failure>| {
+            let warnings = answer?;
+            to_submit_reply(api, results.next()).map(|reply| TaskReply { warnings, ..reply })
+        })
+        .collect();
+    if !advised.is_empty() {
+        add_advice(api, advised, &mut replies).await;
+    }
+    replies
+}
+
+/// Adds the slower warnings to the replies at these positions. The tasks are accepted, so a failure here only loses warnings.
+async fn add_advice(api: &CallerApi, positions: Vec<usize>, replies: &mut [Result<TaskReply, Failure>]) {
+    let tasks =
+        positions.into_iter().filter_map(|index| Some((index, TaskId(replies[index].as_ref().ok()?.id)))).collect();
+    let (leadership, view) = (api.leadership.clone(), api.replica.view());
+    let advise = move |(index, id): (usize, TaskId)| (index, warnings::advise(&leadership, &view, id).or_stop());
+    for (index, warnings) in api.auth.effort.run_each(api.caller.principal, tasks, advise).await.unwrap_or_default() {
+        if let Ok(reply) = &mut replies[index] {
+            reply.warnings.extend(warnings);
+        }
+    }
+}
+
+fn task_preparation_failure() -> Failure {
+    convert::failure(FailureKind::Internal, "a task could not be prepared")
+}
+
+/// Replaces the documents of requests with their tasks.
+async fn read_documents(
+    api: &CallerApi,
+    requests: Vec<SubmitRequest>,
+) -> Result<Vec<Result<SubmitRequest, Rejection>>, Status> {
+    if requests.iter().all(|request| request.document.is_none()) {
+        return Ok(requests.into_iter().map(Ok).collect());
+    }
+    let (zones, now) = (api.zones.clone(), api.clock.now());
+    let read = move |mut request: SubmitRequest| {
+        if let Some(document) = request.document.take() {
+            if request.task.is_some() {
+                return Err(Rejection::invalid("document", "is given beside `task`; expected one of them"));
+            }
+            let task = Document::from_message(&document)?.to_task(&Context::for_network_document(
+                &*zones,
+                now,
+                DEFAULT_NAMESPACE,
+            ))?;
+            request.task = Some(task.to_message());
+            request.late_ok |= task.late_ok;
+        }
+        Ok(request)
+    };
+    api.auth.effort.run_each(api.caller.principal, requests, read).await
+}
+
+/// Returns the requirements of a task whose run is ready as soon as it is accepted.
+fn immediate_run_requirements(item: &CommandWithOrigin) -> Option<WorkerRequirements> {
+    let Command::Submit { spec, policy, .. } = &item.command else {
+        return None;
+    };
+    let is_ready = spec.schedule == Schedule::Now && policy.run.group.is_none() && !policy.run.each_worker;
+    is_ready
+        .then(|| WorkerRequirements::for_new_run(&spec.namespace, spec.action.queue.as_deref(), &policy.run.placement))
+}
+
+fn to_submit_reply(
+    api: &ApiContext,
+    result: Option<Result<Reply, sched_raft::ProposeError>>,
+) -> Result<TaskReply, Failure> {
+    match result {
+        Some(Ok(reply)) => {
+            api.counters.submitted.add(1);
+            to_wire::task_reply(&reply)
+                .ok_or_else(|| convert::failure(FailureKind::Invalid, "the request key was used for another call"))
+        }
+        Some(Err(e)) => Err(status::to_failure(&e)),
+        None => Err(convert::failure(FailureKind::OutcomeUnknown, "the proposal was not answered")),
+    }
+}
+
+/// Whether a wrong clock would change the first run time or reject the task.
+fn depends_on_time(request: &SubmitRequest) -> bool {
+    !matches!(schedule_form(request), None | Some(Form::Now(_) | Form::Manual(_)))
+}
+
+/// Whether the first run time needs a search (rules, calendars), or the action has regular expressions or a template to check. Other tasks
+/// need only arithmetic.
+fn is_expensive_to_prepare(request: &SubmitRequest) -> bool {
+    match request.task.as_ref().and_then(|task| task.action.as_ref()?.kind.as_ref()) {
+        Some(Kind::Http(http)) if http.expect.is_some() || !http.expect_headers.is_empty() => return true,
+        Some(Kind::Kubernetes(_)) => return true,
+        _ => {}
+    }
+    let bounds = request.task.as_ref().and_then(|task| task.bounds.as_ref());
+    if bounds.is_some_and(|bounds| !bounds.calendars.is_empty()) {
+        return true;
+    }
+
+    matches!(schedule_form(request), Some(Form::Cron(_) | Form::Rrule(_)))
+}
+
+/// What the leader needs to know to validate and complete the tasks of a caller.
+pub(crate) struct SubmitContext<V> {
+    caller: Caller,
+    now: Timestamp,
+    /// Default policies.
+    defaults: Policy,
+    view: V,
+    zones: Arc<SystemZones>,
+}
+
+impl<V: View> SubmitContext<V> {
+    pub(crate) fn new(api: &CallerApi, view: V, now: Timestamp) -> Self {
+        Self {
+            caller: api.caller.clone(),
+            now,
+            defaults: Config::read(&view).or_stop().policy_defaults(),
+            view,
+            zones: api.zones.clone(),
+        }
+    }
+
+    /// Converts a request into the item that is proposed.
+    fn prepare(
+        &self,
+        calendars: &mut CalendarCache,
+        mut request: SubmitRequest,
+    ) -> Result<CommandWithOrigin, Rejection> {
+        // Leave `advise` out of the request's hash, so that the request can be repeated through a front end that sets the flag differently.
+        request.advise = false;
+        let context = RequestContext::from_request(&self.caller, &mut request)?;
+        Ok(context.to_proposal_item(self.build_submit_command(calendars, &context, request)?))
+    }
+
+    /// Converts a request into a command: validates it, resolves relative times, and computes the first run time.
+    pub(crate) fn build_submit_command(
+        &self,
+        calendars: &mut CalendarCache,
+        context: &RequestContext,
+        request: SubmitRequest,
+    ) -> Result<Command, Rejection> {
+        let mut spec = from_wire::task_spec(request.task.unwrap_or_default(), self.now)?;
+        // Check the caller's rights before reading anything from the namespace.
+        self.caller.access.check_call(Call::Submit, Some(&spec.namespace))?;
+        let policy = validate::validate_task_spec(&spec, &self.defaults)?;
+        let rules = NamespaceRules::read(&self.view, &spec.namespace).or_stop();
+        check_task(&rules, &spec, &policy)?;
+        if let Some(jitter) = &mut spec.bounds.jitter {
+            jitter.seed = jitter_seed(spec.name.as_deref(), context);
+        }
+        let recurrence = compile_schedule(&spec, &*self.zones)?;
+        // `Now` stays as it is: such a task becomes ready in the log entry that accepts it.
+        if matches!(spec.schedule, Schedule::In { .. }) {
+            spec.schedule = spec.schedule.resolve_delay(self.now);
+        }
+        let calendars = calendars.get_or_compile(&self.view, &*self.zones, &spec.namespace, &spec.bounds.calendars);
+        let calendars = calendars.or_stop();
+        let occurrences = Occurrences::new(&recurrence, &calendars);
+        let first = first_run(&spec.schedule, &occurrences, &policy, request.late_ok, self.now)?;
+        Ok(Command::Submit { spec: Box::new(spec), policy: Box::new(policy), first })
+    }
+}
+
+/// Returns the seed of a task's jitter: from its name, so that a task submitted again keeps its times, otherwise from the request key.
+pub(crate) fn jitter_seed(name: Option<&str>, context: &RequestContext) -> u64 {
+    let bytes = match (name, &context.key) {
+        (Some(name), _) => name.as_bytes().to_vec(),
+        (None, Some(RequestKey::Client { nonce, .. })) => nonce.to_be_bytes().to_vec(),
+        (None, Some(RequestKey::Caller { key, .. })) => key.as_bytes().to_vec(),
+        (None, None) => Vec::new(),
+    };
+    sched_core::hash::stable_hash(&bytes)
+}
+
+fn schedule_form(request: &SubmitRequest) -> Option<&Form> {
+    request.task.as_ref()?.schedule.as_ref()?.form.as_ref()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sched_core::access::{Access, Principal};
+    use sched_core::tables::MemTables;
+    use sched_core::task::NextRun;
+    use sched_proto::v1::{
+        Action, AtSchedule, CallerKey, CronSchedule, InSchedule, NowSchedule, RequestKey, SampleAction, TaskSpec,
+        action, request_key,
+    };
+
+    fn request(form: Form) -> SubmitRequest {
+        let key = request_key::Key::Caller(CallerKey { namespace: String::new(), key: "k".into() });
+        let sample = action::Kind::Sample(SampleAction { succeed: true, duration_ms: 0, payload: Default::default() });
+        SubmitRequest {
+            request: Some(RequestKey { key: Some(key) }),
+            task: Some(TaskSpec {
+                schedule: Some(sched_proto::v1::Schedule { form: Some(form) }),
+                action: Some(Action { kind: Some(sample) }),
+                ..TaskSpec::default()
+            }),
+            late_ok: false,
+            document: None,
+            advise: false,
+        }
+    }
+
+    fn prepare(request: SubmitRequest) -> Result<CommandWithOrigin, String> {
+        let (view, principal) = (MemTables::new(), Principal::Key { epoch: 0 });
+        let access = Access::read(&view, principal).unwrap().unwrap();
+        let basis = SubmitContext {
+            caller: Caller::from_access(access),
+            now: Timestamp::from_millis(1_000_000_000),
+            defaults: Policy::default(),
+            view,
+            zones: Arc::new(SystemZones::open()),
+        };
+        let prepared = basis.prepare(&mut CalendarCache::default(), request);
+        prepared.map_err(|e| e.to_string())
+    }
+
+    fn first_run_time(form: Form, late_ok: bool) -> Result<NextRun, String> {
+        let request = SubmitRequest { late_ok, ..request(form) };
+        match prepare(request)?.command {
+            Command::Submit { first, .. } => Ok(first),
+            other => Err(format!("{other:?}")),
+        }
+    }
+
+    #[test]
+    fn relative_times_are_resolved_and_past_times_are_rejected() {
+        let at = |ms| NextRun::At(Timestamp::from_millis(ms));
+        let instant = |at_unix_ms| Form::At(AtSchedule { at_unix_ms });
+        for (form, expected_ms) in [
+            (Form::In(InSchedule { delay_ms: 5 }), 1_000_000_005),
+            (Form::Now(NowSchedule {}), 1_000_000_000),
+            (instant(1_000_000_001), 1_000_000_001),
+        ] {
+            assert_eq!(first_run_time(form, false), Ok(at(expected_ms)));
+        }
+        let past = instant(1);
+        assert!(first_run_time(past.clone(), false).unwrap_err().contains("in the past"));
+        assert_eq!(first_run_time(past, true), Ok(at(1_000_000_000)));
+        let never = CronSchedule { expr: "0 0 30 2 *".into(), ..CronSchedule::default() };
+        assert!(first_run_time(Form::Cron(never), false).is_err());
+    }
+
+    #[test]
+    fn a_call_without_a_request_key_is_rejected() {
+        let request = SubmitRequest { request: None, ..request(Form::Now(NowSchedule {})) };
+        let e = prepare(request).unwrap_err();
+        assert!(e.starts_with("request"), "{e}");
+    }
+}

@@ -1,0 +1,68 @@
+//! The filter by namespace, labels and name that the lists of tasks, runs and queues share with the timeline and with watchers.
+
+use crate::status;
+use crate::status::ApiError;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_core::limits::NAME_BYTES_MAX;
+use sched_core::task::Task;
+use std::collections::BTreeMap;
+use tonic::Status;
+
+/// Selects the tasks that match all of its fields. The default selects every task.
+#[derive(Default)]
+pub(crate) struct Filter {
+    pub(crate) namespace: Option<String>,
+    pub(crate) labels: BTreeMap<String, String>,
+    /// Part of the name or of the title of a job, in lower case; empty for every task.
+    pub(crate) text: String,
+}
+
+impl Filter {
+    /// Reads a filter.
+    ///
+    /// # Errors
+    /// The string is too long for a name.
+    pub(crate) fn new(namespace: Option<String>, labels: BTreeMap<String, String>, text: &str) -> Result<Self, Status> {
+        if text.len() > NAME_BYTES_MAX {
+            let problem = format!("has {} bytes; names have at most {NAME_BYTES_MAX}", text.len());
+            return Err(status::invalid_field("text", problem));
+        }
+        Ok(Self { namespace: namespace.filter(|namespace| !namespace.is_empty()), labels, text: text.to_lowercase() })
+    }
+
+    /// Whether the filter lets every task through.
+    pub(crate) fn matches_all(&self) -> bool {
+        self.namespace.is_none() && self.labels.is_empty() && self.text.is_empty()
+    }
+
+    /// Whether the filter lets a task through.
+    pub(crate) fn matches(&self, task: &Task) -> bool {
+        let (spec, name) = (&task.spec, task.spec.name.as_deref().unwrap_or_default());
+        let namespace = self.namespace.as_ref();
+        namespace.is_none_or(|namespace| *namespace == spec.namespace)
+            && (self.matches_name(name) || spec.job_title().is_some_and(|title| self.matches_name(&title)))
+            && self.labels.iter().all(|(label, value)| spec.labels.get(label) == Some(value))
+    }
+
+    pub(crate) fn matches_name(&self, name: &str) -> bool {
+        self.text.is_empty() || name.to_lowercase().contains(&self.text)
+    }
+
+    /// Checks that the caller has access to the namespace that the filter names.
+    ///
+    /// # Errors
+    /// The caller has no access to that namespace.
+    pub(crate) fn check_access(&self, access: &Access, call: Call) -> Result<(), ApiError> {
+        self.namespace.iter().try_for_each(|namespace| Ok(access.check_call(call, Some(namespace))?))
+    }
+
+    /// Returns the namespaces to read one after the other; `None` stands for all at once.
+    pub(crate) fn namespaces_to_read(&self, access: &Access) -> Vec<Option<String>> {
+        match (&self.namespace, access.rights.all_namespaces().names()) {
+            (Some(namespace), _) => vec![Some(namespace.clone())],
+            (None, None) => vec![None],
+            (None, Some(names)) => names.iter().cloned().map(Some).collect(),
+        }
+    }
+}

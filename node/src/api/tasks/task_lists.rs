@@ -1,0 +1,586 @@
+//! Lists of tasks. Each order and each state has an index, so a page costs the same whatever the number of tasks. The exception is the
+//! state QUEUED, which most tasks have.
+
+use super::task_filter::Filter;
+use crate::api::CallerApi;
+use crate::api::lists::{Page, SearchLimit, bad_cursor, page_size, parse_optional_instant};
+use crate::api::reads::{task_to_wire, with_next_occurrence};
+use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
+use crate::shared::{StopOnFault, offload};
+use crate::state::{self, END_KEY, decode_run_id};
+use crate::status;
+use crate::status::ApiError;
+use crate::zones::SystemZones;
+use data_encoding::BASE64URL_NOPAD;
+use sched_core::access::Access;
+use sched_core::call::Call;
+use sched_core::command::{SpoolAction, SpoolOp};
+use sched_core::ids::TaskId;
+use sched_core::plan::missed_during_pause;
+use sched_core::schedule::Occurrences;
+use sched_core::tables::{
+    Key, Pair, Table, TaskList, View, WaitingEntry, decode_record, decode_trailing_task_id, decode_waiting_queue_key,
+    keys, scan_waiting_queue,
+};
+use sched_core::task::{NextRun, Task, TaskState, TaskStatus, catch_panic, compile_schedule};
+use sched_core::{StorageFault, Timestamp};
+use sched_proto::convert::{from_wire, to_wire};
+use sched_proto::limits::CURSOR_BYTES_MAX;
+use sched_proto::v1::{self, ListTasksReply, ListTasksRequest, TaskOrder};
+use tonic::Status;
+
+/// Maximum number of index entries examined per page. The limit is high, because each entry is only a short key.
+const NAMES_READ_MAX: usize = 50_000;
+/// Index entries read at once.
+pub(crate) const INDEX_PAGE_SIZE: usize = 1024;
+
+/// An index with tasks in its keys or values.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+enum Index {
+    Tasks,
+    Labels,
+    Names,
+    List,
+    Due,
+    Unfinished,
+    Ended,
+    Spool,
+}
+
+/// A task in an index.
+struct Entry {
+    task: TaskId,
+    /// The run that the entry belongs to, if any.
+    run: Option<u64>,
+}
+
+impl Index {
+    fn table(self) -> Table {
+        match self {
+            Index::Tasks => Table::Status,
+            Index::Labels => Table::Labels,
+            Index::Names => Table::Names,
+            Index::List => Table::Lists,
+            Index::Due => Table::Waiting,
+            Index::Unfinished => Table::Running,
+            Index::Ended => Table::Ended,
+            Index::Spool => Table::Spool,
+        }
+    }
+
+    /// Whether the newest entries, which are the last ones, come first.
+    fn is_newest_first(self) -> bool {
+        matches!(self, Index::List | Index::Unfinished | Index::Ended)
+    }
+
+    /// Returns the task of an entry; `None` for entries that belong to something else.
+    fn decode_entry(self, key: &[u8], value: &[u8]) -> Result<Option<Entry>, StorageFault> {
+        let damaged = || StorageFault::Inconsistent(format!("key of a task in table {}", self.table().name()));
+        let task = match self {
+            Index::Tasks => keys::Task::decode(key).ok_or_else(damaged)?,
+            Index::Labels | Index::Ended | Index::List => decode_trailing_task_id(key).ok_or_else(damaged)?,
+            Index::Names => decode_record(Table::Names, key, value)?,
+            Index::Due => match decode_waiting_queue_key(key).ok_or_else(damaged)?.1 {
+                WaitingEntry::Task(task) => task,
+                WaitingEntry::Run(_) => return Ok(None),
+            },
+            Index::Unfinished => {
+                let run = decode_run_id(key)?;
+                return Ok(Some(Entry { task: run.task, run: Some(run.number) }));
+            }
+            Index::Spool => match decode_record::<SpoolOp>(Table::Spool, key, value)?.action {
+                SpoolAction::Enqueue(task) => task,
+                _ => return Ok(None),
+            },
+        };
+        Ok(Some(Entry { task, run: None }))
+    }
+}
+
+/// A range of an index to read, for tasks in one state or in any.
+struct IndexScan {
+    index: Index,
+    range: (Vec<u8>, Vec<u8>),
+    state: Option<TaskState>,
+    /// Beginning of the names to read in every namespace; empty for the whole range.
+    prefix: String,
+}
+
+impl IndexScan {
+    fn new(index: Index, range: (Vec<u8>, Vec<u8>)) -> Self {
+        Self { index, range, state: None, prefix: String::new() }
+    }
+
+    fn with_state(self, state: TaskState) -> Self {
+        Self { state: Some(state), ..self }
+    }
+
+    /// Returns the next entries after a key, which is empty in the beginning.
+    fn next_entries(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
+        if !self.prefix.is_empty() {
+            return self.next_names(view, after);
+        }
+        let (from, to, table) = (self.range.0.as_slice(), self.range.1.as_slice(), self.index.table());
+        if self.index.is_newest_first() {
+            let end = if after.is_empty() { to } else { to.min(after) };
+            return view.scan_back(table, from, end, INDEX_PAGE_SIZE);
+        }
+        let next = [after, &[0]].concat();
+        let begin = if after.is_empty() { from } else { from.max(next.as_slice()) };
+        match self.index {
+            Index::Due => scan_waiting_queue(view, begin, to, INDEX_PAGE_SIZE),
+            _ => view.scan(table, begin, to, INDEX_PAGE_SIZE),
+        }
+    }
+
+    /// Returns the next names with the prefix, from one namespace after the other. The first name of each namespace is always included,
+    /// because reading it is how the namespace is found.
+    fn next_names(&self, view: &impl View, after: &[u8]) -> Result<Vec<Pair>, StorageFault> {
+        let (mut found, mut after) = (Vec::new(), after.to_vec());
+        while found.len() < INDEX_PAGE_SIZE {
+            let mut from = Vec::new();
+            if !after.is_empty() {
+                let namespace = decode_key_namespace(&after);
+                let (first, end) = Key::task_names_range(&namespace, &self.prefix);
+                let next = first.max([after.as_slice(), &[0]].concat());
+                if next < end {
+                    found.extend(view.scan(Table::Names, &next, &end, INDEX_PAGE_SIZE - found.len())?);
+                }
+                (_, from) = Key::task_names_range(&namespace, "");
+            }
+            if found.len() == INDEX_PAGE_SIZE {
+                break;
+            }
+            let Some((key, value)) = view.scan(Table::Names, &from, &END_KEY, 1)?.pop() else {
+                break;
+            };
+            after.clone_from(&key);
+            found.push((key, value));
+        }
+        Ok(found)
+    }
+
+    /// Whether this scan lists the task at this entry. A task with several entries is listed only at the entry of its newest run.
+    fn includes(&self, entry: &Entry, status: &TaskStatus) -> bool {
+        let newest = status.live.iter().chain(&status.deferred).max();
+        self.state.is_none_or(|state| state == status.state) && (entry.run.is_none() || entry.run.as_ref() == newest)
+    }
+}
+
+/// Returns the ranges to read, one after the other.
+fn plan_scans(access: &Access, wanted: &TaskQuery) -> Vec<IndexScan> {
+    let (filter, states) = (&wanted.filter, &wanted.states);
+    let scopes = filter.namespaces_to_read(access);
+    let list = |list: TaskList| {
+        let range = |namespace: &Option<String>| keys::Listed::with(list).with(namespace.as_deref()).all();
+        let walk = |namespace| IndexScan::new(Index::List, range(namespace));
+        scopes.iter().map(walk).collect::<Vec<IndexScan>>()
+    };
+    let all = || IndexScan::new(Index::Tasks, (Vec::new(), END_KEY.to_vec()));
+    match wanted.order() {
+        TaskOrder::Name => {
+            let walk = |namespace: &Option<String>| match namespace {
+                Some(namespace) => IndexScan::new(Index::Names, Key::task_names_range(namespace, &wanted.prefix)),
+                None => IndexScan {
+                    prefix: wanted.prefix.clone(),
+                    ..IndexScan::new(Index::Names, (Vec::new(), END_KEY.to_vec()))
+                },
+            };
+            return scopes.iter().map(walk).collect();
+        }
+        TaskOrder::Failing => return list(TaskList::Failing),
+        TaskOrder::Missed => return list(TaskList::Missed),
+        TaskOrder::Paused => return list(TaskList::Paused),
+        TaskOrder::Due => {
+            let until = wanted.due_before.unwrap_or(Timestamp::MAX).plus_millis(-1);
+            return vec![IndexScan::new(Index::Due, Key::waiting_range_until(until))];
+        }
+        TaskOrder::Unspecified => {}
+    }
+    if let (Some(namespace), Some((label, value))) = (&filter.namespace, filter.labels.iter().next()) {
+        return vec![IndexScan::new(Index::Labels, keys::Label::with(namespace).with(label).with(value).all())];
+    }
+    if states.is_empty() {
+        return vec![all()];
+    }
+    let of_state = |state: &TaskState| {
+        let walks = match state {
+            TaskState::Spooled => vec![IndexScan::new(Index::Spool, (Vec::new(), END_KEY.to_vec()))],
+            TaskState::Queued => vec![all()],
+            TaskState::Running => vec![IndexScan::new(Index::Unfinished, keys::Unfinished::all())],
+            TaskState::Failed => list(TaskList::Failed),
+            TaskState::Finished => vec![
+                IndexScan::new(Index::Ended, keys::EndedTask::all()),
+                IndexScan::new(Index::Ended, keys::NamedEndedTask::all()),
+            ],
+            TaskState::Terminated => list(TaskList::Terminated),
+        };
+        let state = *state;
+        walks.into_iter().map(move |walk| walk.with_state(state))
+    };
+    states.iter().flat_map(of_state).collect()
+}
+
+/// Position in a list: the number of the index scan, and the last key that this scan has read.
+pub(crate) type Position = (usize, Vec<u8>);
+
+/// Reads a cursor; an empty one is the beginning.
+///
+/// # Errors
+/// The cursor is malformed.
+pub(crate) fn decode_cursor(cursor: &str) -> Result<Position, Status> {
+    if cursor.is_empty() {
+        return Ok((0, Vec::new()));
+    }
+    let read = || {
+        let (walk, key) = cursor.split_once('.')?;
+        Some((walk.parse().ok()?, BASE64URL_NOPAD.decode(key.as_bytes()).ok()?))
+    };
+    (cursor.len() <= CURSOR_BYTES_MAX).then(read).flatten().ok_or_else(bad_cursor)
+}
+
+/// Returns the cursor for a position.
+pub(crate) fn encode_cursor((walk, key): &Position) -> String {
+    format!("{walk}.{}", BASE64URL_NOPAD.encode(key))
+}
+
+/// Handles `ListTasks`.
+pub(crate) async fn list(api: &CallerApi, call: ListTasksRequest) -> Result<ListTasksReply, ApiError> {
+    let limit = page_size(call.limit)?;
+    let position = decode_cursor(&call.cursor)?;
+    let order = TaskOrder::try_from(call.order)
+        .map_err(|_| status::invalid_field("order", format!("{} is not an order that this node knows", call.order)))?;
+    let states = call.states.into_iter().map(from_wire::task_state);
+    let mut states: Vec<TaskState> = states.collect::<Result<_, _>>()?;
+    states.sort_unstable();
+    states.dedup();
+    let filter = Filter::new(call.namespace, call.labels, &call.text)?;
+    let due_before = parse_optional_instant("due_before", call.due_before_unix_ms)?;
+    let (view, access) = api.read(Call::ListTasks).await?;
+    let zones = api.zones.clone();
+    filter.check_access(&access, Call::ListTasks)?;
+    let wanted = TaskQuery {
+        filter,
+        order,
+        states,
+        prefix: call.name,
+        failing: call.failing,
+        paused: call.paused,
+        due_before,
+        now: api.clock.now(),
+    };
+    let search = SearchLimit::new(api.clock.clone());
+    Ok(offload(move || read_page((&view, &access), &zones, &wanted, position, limit, &search).or_stop()).await?)
+}
+
+/// What a list is asked for.
+#[derive(Default)]
+struct TaskQuery {
+    filter: Filter,
+    order: TaskOrder,
+    /// The states to list; empty for all.
+    states: Vec<TaskState>,
+    /// Beginning of the names.
+    prefix: String,
+    failing: bool,
+    paused: bool,
+    due_before: Option<Timestamp>,
+    /// When the list is read.
+    now: Timestamp,
+}
+
+impl TaskQuery {
+    /// Returns the order of the list. Without one, a filter that has an index decides.
+    fn order(&self) -> TaskOrder {
+        match self.order {
+            TaskOrder::Unspecified if self.failing => TaskOrder::Failing,
+            TaskOrder::Unspecified if self.paused => TaskOrder::Paused,
+            TaskOrder::Unspecified if self.due_before.is_some() => TaskOrder::Due,
+            TaskOrder::Unspecified if !self.prefix.is_empty() => TaskOrder::Name,
+            order => order,
+        }
+    }
+
+    fn matches_name(&self, name: &str) -> bool {
+        name.starts_with(&self.prefix) && self.filter.matches_name(name)
+    }
+
+    fn matches(&self, task: &Task, status: &TaskStatus) -> bool {
+        let name = task.spec.name.as_deref().unwrap_or_default();
+        let is_due = |before: Timestamp| matches!(status.next, NextRun::At(at) if at < before);
+        (self.states.is_empty() || self.states.contains(&status.state))
+            && (!self.failing || status.failing_since().is_some())
+            && (!self.paused || status.pause.is_some())
+            && self.due_before.is_none_or(is_due)
+            && name.starts_with(&self.prefix)
+            && self.filter.matches(task)
+    }
+}
+
+fn read_page(
+    (view, access): (&impl View, &Access),
+    zones: &SystemZones,
+    wanted: &TaskQuery,
+    (mut number, mut after): Position,
+    limit: usize,
+    search: &SearchLimit,
+) -> Result<ListTasksReply, StorageFault> {
+    let (walks, order) = (plan_scans(access, wanted), wanted.order());
+    let mut calendars = CalendarCache::default();
+    let (mut page, mut names, mut shown_count) = (Page::new(limit), 0, 0);
+    while let Some(walk) = walks.get(number) {
+        let entries = walk.next_entries(view, &after)?;
+        let is_last = entries.len() < INDEX_PAGE_SIZE;
+        for (key, value) in entries {
+            if page.is_full() || names == NAMES_READ_MAX || search.is_exceeded(names - shown_count) {
+                return Ok(ListTasksReply { tasks: page.into_items(), cursor: encode_cursor(&(number, after)) });
+            }
+            let is_other = walk.index == Index::Names && !wanted.matches_name(&decode_key_name(&key));
+            let entry = walk.index.decode_entry(&key, &value)?.filter(|_| !is_other);
+            after = key;
+            names += 1;
+            let Some(entry) = entry else { continue };
+            page.count_read();
+            let (Some(status), Some(task)) =
+                (state::read_task_status(view, entry.task)?, state::task(view, entry.task)?)
+            else {
+                continue;
+            };
+            if access.can_access_task(view, &status.namespace, entry.task)?
+                && walk.includes(&entry, &status)
+                && wanted.matches(&task, &status)
+            {
+                let ahead = compute_next_occurrence(view, zones, &mut calendars, &task, &status)?;
+                let mut shown = with_next_occurrence(task_to_wire(view, access, entry.task, &task, &status)?, ahead);
+                if let Some(pause) = shown.pause.as_mut().filter(|_| order == TaskOrder::Paused) {
+                    pause.missed =
+                        occurrences_missed_during_pause(view, zones, &mut calendars, &task, &status, wanted.now)?;
+                }
+                page.push(shown);
+                shown_count += 1;
+            }
+        }
+        if is_last {
+            number += 1;
+            after.clear();
+        }
+    }
+    Ok(ListTasksReply { tasks: page.into_items(), cursor: String::new() })
+}
+
+/// Returns up to `limit` tasks whose names begin with a string, from the index of names.
+pub(crate) fn find_by_name_prefix(
+    view: &impl View,
+    access: &Access,
+    filter: &Filter,
+    text: &str,
+    limit: usize,
+) -> Result<Vec<TaskId>, StorageFault> {
+    let wanted = TaskQuery {
+        filter: Filter { namespace: filter.namespace.clone(), ..Filter::default() },
+        order: TaskOrder::Name,
+        prefix: text.to_owned(),
+        ..TaskQuery::default()
+    };
+    let mut found = Vec::new();
+    for walk in plan_scans(access, &wanted) {
+        for (key, value) in walk.next_entries(view, &[])? {
+            if found.len() == limit {
+                return Ok(found);
+            }
+            if wanted.matches_name(&decode_key_name(&key)) {
+                found.extend(walk.index.decode_entry(&key, &value)?.map(|entry| entry.task));
+            }
+        }
+    }
+    Ok(found)
+}
+
+/// Returns a string in a key of the index of names: the namespace or the name. Each ends with a terminator.
+fn name_key_part(key: &[u8], place: usize) -> String {
+    let mut parts = key.split(|byte| *byte == 0);
+    String::from_utf8_lossy(parts.nth(place).unwrap_or_default()).into_owned()
+}
+
+fn decode_key_namespace(key: &[u8]) -> String {
+    name_key_part(key, 0)
+}
+
+fn decode_key_name(key: &[u8]) -> String {
+    name_key_part(key, 1)
+}
+
+/// Returns the occurrences that have fallen into a task's pause so far.
+fn occurrences_missed_during_pause(
+    view: &impl View,
+    zones: &SystemZones,
+    calendars: &mut CalendarCache,
+    task: &Task,
+    status: &TaskStatus,
+    now: Timestamp,
+) -> Result<Option<v1::LedgerMissed>, StorageFault> {
+    let calendars = calendars.for_task(view, zones, status)?;
+    let search = || {
+        let recurrence = compile_schedule(&task.spec, zones).ok()?;
+        missed_during_pause(status, &mut Occurrences::new(&recurrence, &calendars), now)
+    };
+    Ok(catch_panic(search).flatten().as_ref().map(to_wire::missed_range))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api::lists::tests::{access, apply, expired_search_limit, submit};
+    use crate::testing::miss_command;
+    use sched_core::access::AllowList;
+    use sched_core::command::Command;
+    use sched_core::ids::TaskRef;
+    use sched_core::schedule::Schedule;
+    use sched_core::tables::MemTables;
+    use sched_core::task::{EncodedAction, TaskSpec};
+    use std::collections::BTreeMap;
+
+    fn list_page(seen: (&MemTables, &Access), wanted: &TaskQuery, position: Position, limit: usize) -> ListTasksReply {
+        let (zones, search) = (SystemZones::open(), expired_search_limit());
+        read_page(seen, &zones, wanted, position, limit, &search).unwrap()
+    }
+
+    /// Returns the ids on all pages of a list.
+    fn list_all_pages(tables: &MemTables, access: &Access, wanted: &TaskQuery, limit: usize) -> Vec<u64> {
+        let (mut ids, mut cursor) = (Vec::new(), String::new());
+        loop {
+            let position = decode_cursor(&cursor).unwrap();
+            let page = list_page((tables, access), wanted, position, limit);
+            ids.extend(page.tasks.iter().map(|task| task.id));
+            if page.cursor.is_empty() {
+                return ids;
+            }
+            cursor = page.cursor;
+        }
+    }
+
+    fn task_query(order: TaskOrder, states: &[TaskState], text: &str) -> TaskQuery {
+        TaskQuery {
+            filter: Filter::new(None, BTreeMap::new(), text).unwrap(),
+            order,
+            states: states.to_vec(),
+            ..TaskQuery::default()
+        }
+    }
+
+    /// Tasks 1 to 6: one that is due, one that failed, one that was dequeued, two that run, and one that is paused.
+    fn tables() -> MemTables {
+        let mut tables = MemTables::new();
+        let at = |second: i64| Schedule::At(Timestamp::from_millis(second * 1000));
+        let schedules = [at(900), at(20), Schedule::Manual, Schedule::Now, Schedule::Now, at(800)];
+        for (id, schedule) in (1..).zip(schedules) {
+            let spec = TaskSpec {
+                name: Some(format!("{}-{id}", if id % 2 == 0 { "Backup" } else { "report" })),
+                namespace: if id < 4 { "shop" } else { "office" }.to_owned(),
+                ..TaskSpec::new(schedule, EncodedAction::default())
+            };
+            apply(&mut tables, id, 1, submit(spec));
+        }
+        let task = |id| TaskRef::Id(TaskId(id));
+        for (index, command) in (10..).zip([
+            miss_command(TaskId(2), Timestamp::from_millis(20_000)),
+            Command::Dequeue { task: task(3), kill: false },
+            Command::Pause { task: task(6), until: None, note: String::new() },
+        ]) {
+            apply(&mut tables, index, 500, command);
+        }
+        tables
+    }
+
+    #[test]
+    fn list_returns_matching_tasks_for_each_state_and_order() {
+        let tables = tables();
+        let everywhere = access(AllowList::ANY);
+        use TaskState::{Failed, Finished, Queued, Running, Spooled, Terminated};
+        for (order, states, name, expected) in [
+            (TaskOrder::Unspecified, &[][..], "", &[1, 2, 3, 4, 5, 6][..]),
+            (TaskOrder::Unspecified, &[Queued], "", &[1, 6]),
+            (TaskOrder::Unspecified, &[Running], "", &[5, 4]),
+            (TaskOrder::Unspecified, &[Failed], "", &[2]),
+            (TaskOrder::Unspecified, &[Terminated], "", &[3]),
+            (TaskOrder::Unspecified, &[Finished], "", &[]),
+            (TaskOrder::Unspecified, &[Spooled], "", &[]),
+            (TaskOrder::Unspecified, &[Queued, Running, Failed], "", &[1, 6, 5, 4, 2]),
+            // By namespace, then by name; a dequeued task has lost its name.
+            (TaskOrder::Name, &[], "", &[4, 6, 5, 2, 1]),
+            (TaskOrder::Name, &[], "backup", &[4, 6, 2]),
+            (TaskOrder::Failing, &[], "", &[2]),
+            (TaskOrder::Missed, &[], "", &[2]),
+            (TaskOrder::Paused, &[], "", &[6]),
+            (TaskOrder::Due, &[], "", &[1]),
+        ] {
+            for limit in [1, 2, 100] {
+                let listed = list_all_pages(&tables, &everywhere, &task_query(order, states, name), limit);
+                assert_eq!(listed, expected, "{order:?} {states:?} {name:?}, {limit} a page");
+            }
+        }
+        let shop = access(AllowList::from_names(["shop"]));
+        for (order, expected) in [
+            (TaskOrder::Unspecified, &[1, 2, 3][..]),
+            (TaskOrder::Name, &[2, 1]),
+            (TaskOrder::Failing, &[2]),
+            (TaskOrder::Paused, &[]),
+        ] {
+            assert_eq!(list_all_pages(&tables, &shop, &task_query(order, &[], ""), 1), expected, "{order:?}");
+        }
+    }
+
+    #[test]
+    fn indexed_filters_return_matching_tasks() {
+        let (tables, everywhere) = (tables(), access(AllowList::ANY));
+        let of = |change: fn(&mut TaskQuery)| {
+            let mut wanted = TaskQuery::default();
+            change(&mut wanted);
+            list_all_pages(&tables, &everywhere, &wanted, 2)
+        };
+        assert_eq!(of(|wanted| wanted.failing = true), [2]);
+        assert_eq!(of(|wanted| wanted.paused = true), [6]);
+        assert_eq!(of(|wanted| wanted.prefix = "Backup".to_owned()), [4, 6, 2]);
+        assert_eq!(of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_001))), [1]);
+        assert_eq!(of(|wanted| wanted.due_before = Some(Timestamp::from_millis(900_000))), [0; 0]);
+    }
+
+    #[test]
+    fn a_search_that_takes_too_long_continues_on_the_next_page() {
+        let mut tables = MemTables::new();
+        for id in 1..=1000 {
+            let spec = TaskSpec {
+                name: Some(format!("{}-{id:04}", if id % 500 == 0 { "report" } else { "backup" })),
+                namespace: if id <= 500 { "office" } else { "shop" }.to_owned(),
+                ..TaskSpec::new(Schedule::Manual, EncodedAction::default())
+            };
+            apply(&mut tables, id, 1, submit(spec));
+        }
+        let everywhere = access(AllowList::ANY);
+        let first_page = |wanted: &TaskQuery| {
+            let page = list_page((&tables, &everywhere), wanted, (0, Vec::new()), 10);
+            let ids: Vec<_> = page.tasks.iter().map(|task| task.id).collect();
+            (ids, page.cursor.is_empty())
+        };
+        let within = task_query(TaskOrder::Name, &[], "port");
+        assert_eq!(first_page(&within), (vec![], false));
+        assert_eq!(list_all_pages(&tables, &everywhere, &within, 10), [500, 1000]);
+        // The index leads to beginnings of names, in every namespace.
+        let beginning = TaskQuery { prefix: "report".to_owned(), ..TaskQuery::default() };
+        assert_eq!(first_page(&beginning), (vec![500, 1000], true));
+    }
+
+    #[test]
+    fn invalid_cursors_are_rejected() {
+        let position = (3, vec![0, 255, 7]);
+        assert_eq!(decode_cursor(&encode_cursor(&position)).unwrap(), position);
+        for bad in ["x", "1", ".", "-1.AA", "1.A", "1.é", &format!("1.{}", "A".repeat(2000))] {
+            assert!(decode_cursor(bad).is_err(), "{bad}");
+        }
+        // One that no list has given leads to the end.
+        let far = (99, Vec::new());
+        let wanted = task_query(TaskOrder::Due, &[], "");
+        let page = list_page((&tables(), &access(AllowList::ANY)), &wanted, far, 10);
+        assert!(page.tasks.is_empty() && page.cursor.is_empty());
+    }
+}

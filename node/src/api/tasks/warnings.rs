@@ -1,0 +1,179 @@
+//! Warnings about a task whose runs or notifications would fail. It is accepted all the same: a secret may be set later.
+//!
+//! [`advise`] adds the warnings that depend on workers and on the schedule. They need a search, so a submit gets them only on request.
+
+use crate::keys::secrets::may_send_to;
+use crate::leader::alerts::notify::{Endpoint, check_relay};
+use crate::leader::{Leadership, find_secret, may_use_secret};
+use crate::schedules::calendars::{CalendarCache, compute_next_occurrence};
+use crate::shared::{SharedNodeState, StopOnFault};
+use crate::state;
+use sched_core::access::{NamespaceRules, Secret};
+use sched_core::alerts::channel::{Channel, Format};
+use sched_core::alerts::problem::{Problem, ProblemId, find_receivers};
+use sched_core::plan::WorkerRequirements;
+use sched_core::schedule::{Schedule, Zones, describe_skipped_months};
+use sched_core::tables::View;
+use sched_core::task::{NextRun, NotifyRule, NotifyTarget, Policy, Task, TaskSpec, TaskStatus, signing_secrets};
+use sched_core::text::truncate_for_message;
+use sched_core::{StorageFault, TaskId, Timestamp};
+use sched_proto::action::{Action, CONTAINER_QUEUE, KUBERNETES_QUEUE, secret_names, with_action_summary};
+
+/// Returns the warnings about a stored task. The rules of its namespace may be newer than it is.
+pub(crate) fn for_task(shared: &SharedNodeState, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
+    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
+        return Ok(Vec::new());
+    };
+    let mut warnings = check_receivers(view, &status.namespace, &status.policy.notify)?;
+    if status.state.is_ended() {
+        return Ok(warnings);
+    }
+    warnings.extend(for_definition(shared, view, &task.spec, &status.policy)?);
+    let namespace = &task.spec.namespace;
+    let rules = NamespaceRules::read(view, namespace)?;
+    if let Ok(action) = Action::decode(&task.spec.action.bytes)
+        && let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity))
+    {
+        warnings.push(refusal.to_string());
+    }
+    Ok(warnings)
+}
+
+/// Returns the warnings about a definition. They say nothing about the secrets of other namespaces.
+pub(crate) fn for_definition(
+    shared: &SharedNodeState,
+    view: &impl View,
+    spec: &TaskSpec,
+    policy: &Policy,
+) -> Result<Vec<String>, StorageFault> {
+    let Ok(action) = Action::decode(&spec.action.bytes) else {
+        return Ok(Vec::new());
+    };
+    let mut warnings = Vec::from_iter(check_program(&action));
+    warnings.extend(policy.notify.iter().filter_map(|rule| check_address(shared, rule).err()));
+    let mut check_secret = |name: &str, may_get: &dyn Fn(&Secret) -> bool| -> Result<(), StorageFault> {
+        let problem = find_secret(view, spec.namespace.as_str(), name, may_get)?.err();
+        let warning = problem.map(|problem| format!("secret {name:?} {problem}"));
+        let warning = warning.filter(|warning| !warnings.contains(warning));
+        warnings.extend(warning);
+        Ok(())
+    };
+    for name in secret_names(&action) {
+        check_secret(name, &|secret: &Secret| may_use_secret(secret, &action))?;
+    }
+    for rule in &policy.notify {
+        let Some(NotifyTarget::Address(url)) = rule.target() else {
+            continue;
+        };
+        for name in signing_secrets(url).unwrap_or_default() {
+            check_secret(name, &|secret: &Secret| may_send_to(&secret.hosts, url))?;
+        }
+    }
+    Ok(warnings)
+}
+
+/// Returns warnings that a stored task will not run when its owner expects it to.
+pub(crate) fn advise(leadership: &Leadership, view: &impl View, id: TaskId) -> Result<Vec<String>, StorageFault> {
+    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
+        return Ok(Vec::new());
+    };
+    let shared = &leadership.auth.shared;
+    let warnings = [
+        check_next_run(shared, view, &task, &status),
+        check_months(shared, &task.spec),
+        check_workers(leadership, &status),
+    ];
+    Ok(warnings.into_iter().flatten().collect())
+}
+
+/// Warns that a calendar closes the next occurrence.
+fn check_next_run(shared: &SharedNodeState, view: &impl View, task: &Task, status: &TaskStatus) -> Option<String> {
+    if task.spec.bounds.calendars.is_empty() {
+        return None;
+    }
+    let ahead = compute_next_occurrence(view, &shared.zones, &mut CalendarCache::default(), task, status).or_stop();
+    let (calendar, _) = ahead.closed?;
+    let NextRun::At(next) = ahead.after_pause.unwrap_or(status.next) else {
+        return None;
+    };
+    let zone = task.spec.time_zone().and_then(|zone| shared.zones.zone(zone)).unwrap_or(jiff::tz::TimeZone::UTC);
+    let clock = |at: Timestamp| {
+        let zoned = jiff::Timestamp::from_millisecond(at.as_millis()).ok()?.to_zoned(zone.clone());
+        Some(zoned.strftime("%a %Y-%m-%d %H:%M %Z").to_string())
+    };
+    let open = match ahead.open {
+        Some(NextRun::At(open)) => format!("the next run is on {}", clock(open)?),
+        _ => "there is no later run".to_owned(),
+    };
+    let next = clock(next)?;
+    Some(format!("{next} is closed by calendar {calendar:?}; {open}. --on-closed before or after moves such a run"))
+}
+
+/// Warns of a schedule that skips the months or years that do not have its day.
+fn check_months(shared: &SharedNodeState, spec: &TaskSpec) -> Option<String> {
+    let skipped = describe_skipped_months(&spec.schedule, spec.name.as_deref().unwrap_or_default(), &*shared.zones)?;
+    let last_day = if matches!(spec.schedule, Schedule::Cron { .. }) { "L" } else { "BYMONTHDAY=-1" };
+    Some(format!("{skipped}; {last_day} stands for the last day of a month"))
+}
+
+/// Warns that no worker has the queue and the labels that a task requires.
+pub(crate) fn check_workers(leadership: &Leadership, status: &TaskStatus) -> Option<String> {
+    let (queue, placement) = (status.queue.as_deref(), &status.policy.run.placement);
+    let wanted = WorkerRequirements::for_new_run(&status.namespace, queue, placement);
+    if (queue.is_none() && placement.require.is_empty()) || leadership.term()?.registry.has_matching_worker(&wanted) {
+        return None;
+    }
+    let labels = placement.require.iter().map(|(key, value)| format!("{key}={value}")).collect::<Vec<_>>().join(" ");
+    Some(match queue {
+        None => format!("no worker has {labels} now"),
+        Some(queue) if !labels.is_empty() => format!("no worker of queue {queue:?} has {labels} now"),
+        Some(CONTAINER_QUEUE) => "no worker runs containers now; start one with --containers auto".into(),
+        Some(KUBERNETES_QUEUE) => "no worker runs Jobs of Kubernetes now; start one with --kubernetes NAMESPACE".into(),
+        Some(queue) => format!("no worker serves queue {queue:?} now"),
+    })
+}
+
+/// Warns of an address to which this node cannot send.
+fn check_address(shared: &SharedNodeState, rule: &NotifyRule) -> Result<(), String> {
+    let Some(NotifyTarget::Address(address)) = rule.target() else {
+        return Ok(());
+    };
+    match Endpoint::parse_own(address).map_err(|problem| format!("policy.notify: {problem}"))?.format {
+        Format::Mail => check_relay(&shared.mail_options()),
+        _ => Ok(()),
+    }
+}
+
+/// Warns of receivers that were deleted, or do not accept notifications.
+fn check_receivers(view: &impl View, namespace: &str, rules: &[NotifyRule]) -> Result<Vec<String>, StorageFault> {
+    let mut warnings = Vec::new();
+    for to in find_receivers(view, namespace, rules)?.iter().chain(rules.iter().filter_map(NotifyRule::target)) {
+        let warning = match to.channel() {
+            Some(name) if Channel::read(view, name)?.is_none() => Some(format!("channel {name:?} was deleted")),
+            _ => Problem::read(view, &ProblemId::for_receiver(namespace, to))?.map(|problem| problem.report.sentence()),
+        };
+        let warning = warning.filter(|warning| !warnings.contains(warning));
+        warnings.extend(warning);
+    }
+    Ok(warnings)
+}
+
+/// Warns of a command line in the place of a program's name. No shell reads it.
+fn check_program(action: &Action) -> Option<String> {
+    let program = match action {
+        Action::Command(command) => command.argv.first()?,
+        Action::Container(container) => container.entrypoint.first()?,
+        _ => return None,
+    };
+    // `/opt/My App/run` is one path.
+    let continues_path = |word: &str| program.starts_with('/') && word.contains('/') && !word.starts_with(['/', '-']);
+    let advice = if program.contains(['|', '&', ';', '<', '>', '$', '`', '*', '\n']) {
+        "for the syntax of a shell, use: /bin/sh -c '…'"
+    } else if program.split_whitespace().skip(1).all(continues_path) {
+        return None;
+    } else {
+        "give each argument as a word of its own"
+    };
+    let program = truncate_for_message(program);
+    Some(format!("{program:?} is one word, and taken for the name of a program; {advice}"))
+}

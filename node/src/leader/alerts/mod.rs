@@ -1,0 +1,7 @@
+//! The duties that find problems, and that tell people and monitoring services.
+
+pub(crate) mod monitor_pings;
+pub(crate) mod notify;
+pub(crate) mod outbox;
+pub(crate) mod problems;
+pub(crate) mod quorum;

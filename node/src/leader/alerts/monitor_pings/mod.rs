@@ -1,0 +1,164 @@
+//! Pings: a monitoring service hears that the scheduler works, and when runs start and end. It raises an alarm when it hears nothing.
+//!
+//! The requests follow the convention of Healthchecks.io: `URL/start` when a run is first assigned, `URL` when it has finished, `URL/fail`
+//! when it has failed, each with the run's id as `rid`. The URL of the cluster itself (`--heartbeat-url` of the nodes) only gets `URL`,
+//! once a minute.
+//!
+//! A ping that is lost causes a false alarm, and never hides a real one. So nothing is stored, and a new leader continues with new events.
+
+mod signal;
+
+use super::outbox::{InFlight, Outbox, OutboxLimits, Route};
+use crate::health::{self, Finding};
+use crate::leader::LeaderTerm;
+use crate::leader::cluster::health_snapshot;
+use crate::shared::shares::{Permit, QuotaKey, Shares};
+use crate::shared::{SharedNodeState, StopOnFault};
+use sched_core::text::format_error_chain;
+use sched_core::{LeaderHint, StorageFault};
+use sched_worker::executors::{egress_client, on_behalf_of};
+use signal::{MonitorPing, ping_for_run};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::broadcast::{Receiver, error::RecvError};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, MissedTickBehavior, interval_at, sleep};
+
+/// Ping interval. Monitoring services accept no period below one minute.
+const CLUSTER_PING_INTERVAL: Duration = Duration::from_secs(60);
+/// Time for a new leader to compare clocks and to start what became due before it led.
+const FIRST_PING_DELAY: Duration = Duration::from_secs(5);
+/// Timeout for one request.
+const TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum attempts per ping.
+const TRIES_MAX: u32 = 4;
+/// Delay after the first attempt; each further delay is four times as long.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Most pings go to the same monitoring service, so the limit per host is high.
+const LIMITS: OutboxLimits = OutboxLimits { waiting: 8192, in_flight: 64, in_flight_per_host: 32 };
+
+/// Sends pings until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>, effects: Receiver<Arc<[LeaderHint]>>) {
+    tokio::join!(send_cluster_pings(&term), send_run_pings(&term, effects));
+}
+
+async fn send_cluster_pings(term: &LeaderTerm) {
+    let url = &term.config.heartbeat_url;
+    if url.is_empty() {
+        return std::future::pending().await;
+    }
+    let mut period = interval_at(Instant::now() + FIRST_PING_DELAY, CLUSTER_PING_INTERVAL);
+    period.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        period.tick().await;
+        match unhealthy_reason(term).await {
+            Some(reason) => {
+                tracing::warn!(reason, term = term.number, "no heartbeat, because the scheduler does not work")
+            }
+            None => send_with_retry(term, &MonitorPing::for_cluster(url)).await,
+        }
+    }
+}
+
+/// Returns what keeps the scheduler from starting tasks, if anything does.
+async fn unhealthy_reason(term: &LeaderTerm) -> Option<String> {
+    let mut snapshot = health_snapshot::take(term, Some(term));
+    snapshot.quorum_error = term.replica.confirm_leadership().await.err().map(|error| error.to_string());
+    snapshot.is_overdue = health_snapshot::is_overdue(term).await;
+    health::examine(&snapshot).into_iter().find(Finding::stops_ping).map(|finding| finding.text)
+}
+
+async fn send_run_pings(term: &LeaderTerm, mut effects: Receiver<Arc<[LeaderHint]>>) {
+    let (mut outbox, mut addresses, mut in_flight) =
+        (Outbox::new(LIMITS), Shares::default(), JoinSet::<(InFlight, Permit)>::new());
+    loop {
+        let has_changed = tokio::select! {
+            batch = effects.recv() => match batch {
+                Ok(batch) => enqueue_pings(term, &batch, &mut outbox).or_stop(),
+                Err(RecvError::Lagged(lost)) => {
+                    tracing::warn!(lost, term = term.number, "effects missed, some heartbeats of runs are lost");
+                    false
+                }
+                // The replica has stopped, and this duty will be stopped soon.
+                Err(RecvError::Closed) => std::future::pending().await,
+            },
+            Some(sent) = in_flight.join_next() => {
+                // The task panicked. The other pings are still sent.
+                if let Err(error) = sent {
+                    tracing::error!(%error, "heartbeat task failed");
+                }
+                true
+            }
+        };
+        if !has_changed {
+            continue;
+        }
+        // Pings to one URL go one after the other, because an end before its start would count as a new start.
+        while let Some(((address, signal), permits)) = outbox.take(|(address, _)| addresses.held_by(*address) == 0) {
+            let (shared, permits) = (term.shared.clone(), (permits, addresses.take(address)));
+            in_flight.spawn(async move {
+                send_with_retry(&shared, &signal).await;
+                // Return the permits for the main loop to drop. If a URL became free while that loop searches the outbox, a later ping
+                // could overtake an earlier one.
+                permits
+            });
+        }
+    }
+}
+
+/// Adds the pings for committed effects, each with its URL. Returns whether there were any.
+fn enqueue_pings(
+    shared: &SharedNodeState,
+    batch: &[LeaderHint],
+    outbox: &mut Outbox<(QuotaKey, MonitorPing)>,
+) -> Result<bool, StorageFault> {
+    let mut view = None;
+    for effect in batch {
+        let LeaderHint::Heartbeat { run, ended } = effect else {
+            continue;
+        };
+        let view = view.get_or_insert_with(|| shared.replica.view());
+        let Some(signal) = ping_for_run(view, *run, *ended)? else {
+            continue;
+        };
+        let route = Route::new(&signal.namespace, &signal.url);
+        if let Some((_, dropped)) = outbox.push(route, (QuotaKey::from_name(&signal.url), signal)) {
+            shared.counters.heartbeats_failed.add(1);
+            let (run, event) = (dropped.subject, dropped.event);
+            tracing::warn!(run, event, "heartbeat dropped, because too many are waiting");
+        }
+    }
+    Ok(view.is_some())
+}
+
+/// Sends a ping, several times if necessary.
+async fn send_with_retry(shared: &SharedNodeState, signal: &MonitorPing) {
+    let mut problem = String::new();
+    for tries in 0..TRIES_MAX {
+        if tries > 0 {
+            sleep(FIRST_RETRY_DELAY * 4u32.pow(tries - 1)).await;
+        }
+        match on_behalf_of(&signal.namespace, post(signal)).await {
+            Ok(()) => {
+                shared.counters.heartbeats_sent.add(1);
+                return;
+            }
+            Err(why) => problem = why,
+        }
+    }
+    shared.counters.heartbeats_failed.add(1);
+    // The URL is not logged, because anyone who knows it could silence the alarm.
+    tracing::warn!(subject = signal.subject, event = signal.event, problem, "heartbeat given up");
+}
+
+async fn post(signal: &MonitorPing) -> Result<(), String> {
+    let address = signal.address().ok_or("the address is invalid")?;
+    if let Some(rules) = &signal.rules {
+        rules.check_host(address.host_str().unwrap_or_default()).map_err(|e| e.to_string())?;
+    }
+    // The client dials only addresses that the rules allow, whatever the name resolves to.
+    let client = egress_client(&signal.egress_policy())?;
+    let request = client.post(address).timeout(TIMEOUT).body(signal.text.clone());
+    let answer = request.send().await.map_err(|e| format_error_chain(&e.without_url()))?;
+    if answer.status().is_success() { Ok(()) } else { Err(format!("answered {}", answer.status())) }
+}

@@ -1,0 +1,189 @@
+//! The URL and format of a receiver.
+
+use crate::auth::rules::check_recipient;
+use crate::keys::secrets::may_send_to;
+use crate::leader::workers::starts::decrypt_secret;
+use crate::shared::{SharedNodeState, StopOnFault};
+use bytes::Bytes;
+use reqwest::Url;
+use sched_core::access::NamespaceRules;
+use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format};
+use sched_core::ids::DEFAULT_NAMESPACE;
+use sched_core::tables::View;
+use sched_core::task::{NotifyTarget, check_address, signing_secrets};
+use sched_core::text::MASK;
+
+const ALERTMANAGER_PATH: &str = "/api/v2/alerts";
+/// Shorter parts of a URL are words such as `hooks`, not tokens.
+const SECRET_PART_BYTES_MIN: usize = 8;
+
+/// A checked URL. It is a secret, so it has no `Debug`.
+pub(crate) struct Endpoint {
+    pub(crate) format: Format,
+    /// Where requests go.
+    pub(super) url: Url,
+    /// The part of the URL that belongs into the message: ntfy's topic, PagerDuty's routing key, or the recipient of a mail.
+    pub(super) recipient: String,
+    /// Keys that sign a webhook.
+    pub(super) secrets: Vec<Bytes>,
+    /// Rules that say which addresses may be dialled.
+    pub(super) rules: NamespaceRules,
+}
+
+impl Endpoint {
+    /// Checks a URL. Without a format, the URL decides.
+    pub(crate) fn parse(address: &str, format: Option<Format>) -> Result<Self, String> {
+        check_address(address)?;
+        let mut url = Url::parse(address).map_err(|error| format!("is not an address: {error}"))?;
+        let format = format.unwrap_or_else(|| guess_format(&url));
+        let mailbox = address.strip_prefix("mailto:");
+        if mailbox.is_some() != (format == Format::Mail) {
+            return Err("an address with mailto: and the format mail need each other".to_owned());
+        }
+        let path = url.path().trim_end_matches('/').to_owned();
+        let mut recipient = mailbox.unwrap_or_default().to_owned();
+        match format {
+            Format::Ntfy => {
+                let is_plain = |c: char| c.is_ascii_alphanumeric() || "-_".contains(c);
+                let parts = path.rsplit_once('/').filter(|(_, topic)| topic.len() <= 64 && topic.chars().all(is_plain));
+                let (root, topic) =
+                    parts.ok_or("does not end with a topic; expected for example https://ntfy.sh/my-topic")?;
+                topic.clone_into(&mut recipient);
+                // ntfy reads JSON only at its root.
+                url.set_path(&format!("{root}/"));
+            }
+            Format::PagerDuty => {
+                let key = url.fragment().and_then(|part| part.strip_prefix("key=")).filter(|key| !key.is_empty());
+                key.ok_or("has no integration key; expected https://events.pagerduty.com/v2/enqueue#key=KEY")?
+                    .clone_into(&mut recipient);
+                url.set_fragment(None);
+            }
+            Format::Alertmanager if !path.ends_with(ALERTMANAGER_PATH) => url.set_path(&(path + ALERTMANAGER_PATH)),
+            _ => {}
+        }
+        signing_secrets(url.as_str())?;
+        Ok(Self { format, url, recipient, secrets: Vec::new(), rules: NamespaceRules::default() })
+    }
+
+    /// Checks a URL in a task. Only channels track incidents.
+    pub(crate) fn parse_own(address: &str) -> Result<Self, String> {
+        let format = Url::parse(address).ok().map(|url| guess_format(&url));
+        if format.is_some_and(Format::tracks_incidents) {
+            return Err("Alertmanager and PagerDuty need a channel: `schedcli channel set`".to_owned());
+        }
+        Self::parse(address, format)
+    }
+
+    /// Finds the endpoint of a receiver. An operator has chosen the URL of a channel, so no rules of a namespace apply to it.
+    pub(super) fn resolve(
+        shared: &SharedNodeState,
+        view: &impl View,
+        namespace: &str,
+        to: &NotifyTarget,
+    ) -> Result<Self, String> {
+        match to {
+            NotifyTarget::Channel(name) => {
+                let channel = Channel::read(view, name).or_stop().ok_or("it does not exist")?;
+                let address = decrypt_secret(shared, view, ADDRESS_NAMESPACE, name, |_| true).or_stop();
+                let address = address.map_err(|problem| format!("its address {problem}"))?;
+                Self::parse(&String::from_utf8_lossy(&address), Some(channel.format))?.with_secrets(
+                    shared,
+                    view,
+                    DEFAULT_NAMESPACE,
+                )
+            }
+            NotifyTarget::Address(address) => {
+                let rules = NamespaceRules::read(view, namespace).or_stop();
+                check_recipient(&rules, address).map_err(|refusal| refusal.to_string())?;
+                Self { rules, ..Self::parse_own(address)? }.with_secrets(shared, view, namespace)
+            }
+        }
+    }
+
+    /// Loads the secrets of a namespace that the URL names for its signature.
+    pub(crate) fn with_secrets(
+        mut self,
+        shared: &SharedNodeState,
+        view: &impl View,
+        namespace: &str,
+    ) -> Result<Self, String> {
+        for name in signing_secrets(self.url.as_str())? {
+            let value =
+                decrypt_secret(shared, view, namespace, name, |secret| may_send_to(&secret.hosts, self.url.as_str()))
+                    .or_stop();
+            self.secrets.push(value.map_err(|problem| format!("secret {name:?} {problem}"))?);
+        }
+        Ok(self)
+    }
+
+    /// Returns the part of the URL that viewers may see.
+    pub(crate) fn destination(&self) -> String {
+        match self.format {
+            Format::Mail => format!("mailto:{}", self.recipient),
+            _ => self.url.origin().ascii_serialization(),
+        }
+    }
+
+    /// Hides the URL in a response. Web servers repeat the path in their errors, and viewers read those.
+    pub(super) fn mask(&self, answer: &str) -> String {
+        let (path, query) = (self.url.path(), self.url.query().unwrap_or_default());
+        let whole = [path, query, self.url.username(), self.url.password().unwrap_or_default(), &self.recipient];
+        let parts = whole.into_iter().flat_map(|text| text.split(['/', '&', '=']));
+        let parts = parts.filter(|part| part.len() >= SECRET_PART_BYTES_MIN);
+        let secrets = whole.into_iter().filter(|text| text.len() > 1).chain(parts);
+        secrets.fold(answer.to_owned(), |answer, secret| answer.replace(secret, MASK))
+    }
+}
+
+fn guess_format(url: &Url) -> Format {
+    let (host, path) = (format!(".{}", url.host_str().unwrap_or_default()), url.path());
+    let is_at = |domains: &[&str]| domains.iter().any(|domain| host.ends_with(domain));
+    match () {
+        () if url.scheme() == "mailto" => Format::Mail,
+        () if is_at(&[".hooks.slack.com"]) => Format::Slack,
+        () if is_at(&[".discord.com", ".discordapp.com"]) && !path.ends_with("/slack") => Format::Discord,
+        () if is_at(&[".logic.azure.com", ".api.powerplatform.com", ".webhook.office.com"]) => Format::Teams,
+        () if is_at(&[".pagerduty.com"]) => Format::PagerDuty,
+        () if host.starts_with(".ntfy.") => Format::Ntfy,
+        () if path.ends_with(ALERTMANAGER_PATH) => Format::Alertmanager,
+        () => Format::Webhook,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn addresses_give_format_target_and_recipient() {
+        for (address, format, expected) in [
+            ("https://hooks.slack.com/services/a", None, "slack https://hooks.slack.com/services/a "),
+            ("https://notdiscord.com/a", None, "webhook https://notdiscord.com/a "),
+            ("https://ntfy.example.org/push/ops/?auth=a", None, "ntfy https://ntfy.example.org/push/?auth=a ops"),
+            (
+                "https://events.eu.pagerduty.com/v2/enqueue#key=K",
+                None,
+                "pagerduty https://events.eu.pagerduty.com/v2/enqueue K",
+            ),
+            ("http://am:9093/", Some(Format::Alertmanager), "alertmanager http://am:9093/api/v2/alerts "),
+            ("mailto:a#b@example.org", None, "mail mailto:a#b@example.org a#b@example.org"),
+            ("https://ntfy.sh/", None, "does not end with a topic"),
+            ("https://events.pagerduty.com/v2/enqueue", None, "has no integration key"),
+            ("https://example.org:port/", None, "is not an address"),
+            ("https://example.org/#a", None, "\"a\" after #"),
+            ("mailto:ann@example.org", Some(Format::Slack), "an address with mailto:"),
+        ] {
+            let shown = Endpoint::parse(address, format)
+                .map(|to| format!("{} {} {}", to.format.as_str(), to.url, to.recipient));
+            let shown = shown.unwrap_or_else(|problem| problem);
+            assert!(shown.starts_with(expected), "{address}: {shown}");
+        }
+    }
+
+    #[test]
+    fn answer_does_not_show_the_address() {
+        let endpoint = Endpoint::parse("https://example.org/hooks/canary-1?token=canary-2", None).unwrap();
+        let masked = endpoint.mask("Cannot POST /hooks/canary-1, bad token canary-2 for \\/hooks\\/canary-1");
+        assert_eq!(masked, "Cannot POST ***, bad token *** for \\/hooks\\/***");
+    }
+}

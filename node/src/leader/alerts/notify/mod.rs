@@ -1,0 +1,453 @@
+//! Sends notifications to channels and addresses.
+//!
+//! `apply` stores each notification together with the change that causes it. This duty gathers them into messages ([`lanes`]), sends those
+//! in turn ([`Outbox`]), and deletes what was accepted. So none is lost when the leader changes, and one whose response was lost is sent
+//! again. A receiver that does not answer is asked less and less often, and one that answers with `Retry-After`
+//! gets nothing until then. After a day, or when it rejects, the message is given up. Such a
+//! receiver is a problem of its own.
+
+mod endpoint;
+mod formats;
+mod lanes;
+mod message;
+mod sender;
+mod signature;
+
+pub(crate) use endpoint::Endpoint;
+pub(crate) use sender::check_relay;
+
+use super::outbox::{Outbox, OutboxLimits, Route};
+use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::shared::shares::QuotaKey;
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::state;
+use lanes::{Batch, Destination, Lanes};
+use message::Message;
+use sched_core::alerts::channel::{ADDRESS_NAMESPACE, Channel, Format};
+use sched_core::alerts::notice::{Event, Notification, Stage};
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::Report;
+use sched_core::command::{Command, CommandWithOrigin};
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, NOTICE_AGE_MS_MAX};
+use sched_core::tables::{Key, Table, View, decode_record, keys, read_record};
+use sched_core::task::NotifyTarget;
+use sched_core::{StorageFault, TaskId, Timestamp};
+use sched_worker::executors::on_behalf_of;
+use sender::{Answer, SendOutcome, Sender};
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+/// Delay after the first attempt. Each further delay is three times as long, up to [`RETRY_DELAY_MAX`].
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Longest delay between two attempts. It is short, because newer problems wait behind the message.
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(120);
+/// Longest pause that a receiver can ask for. Alerts wait that long.
+const RETRY_AFTER_MAX: Duration = Duration::from_secs(15 * 60);
+/// Time after such a pause in which a receiver gets only problems. Otherwise the ends of frequent runs would use up its rate limit again.
+const PROBLEMS_HEAD_START: Duration = Duration::from_secs(1);
+/// Failed attempts after which a problem is opened for a receiver. They take 40 s, which is longer than a restart of the receiver.
+const TRIES_UNTIL_PROBLEM: u32 = 5;
+/// How long a receiver must go without a failure before a delivered end-of-run notification closes its problem. The delay is needed because
+/// a receiver may reject only some runs.
+const CALM_MS: i64 = 10 * 60_000;
+/// Limits of the outbox. Notifications beyond `waiting` are dropped: their receivers have been unreachable for very long.
+const LIMITS: OutboxLimits = OutboxLimits { waiting: 50_000, in_flight: 32, in_flight_per_host: 4 };
+/// Notifications read at once.
+const NOTICES_PER_PAGE: usize = 1024;
+/// Notifications deleted at once: more than a few log entries create.
+const DELETED_PER_ROUND_MAX: usize = 32 * ITEMS_PER_COMMAND_MAX;
+/// Interval at which Alertmanager gets the open problems again. It resolves those that are not repeated, and a restart forgets them.
+pub(crate) const REPEAT_INTERVAL: Duration = Duration::from_secs(60);
+/// Maximum number of problems of each kind that are repeated to Alertmanager. Each namespace gets at most half of what is left.
+const REPEATED_PER_KIND_MAX: usize = 4000;
+
+/// Sends notifications until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let sender = Arc::new(Sender::new(&term));
+    let (mut lanes, mut outbox, mut in_flight) = (Lanes::new(LIMITS.waiting), Outbox::new(LIMITS), JoinSet::new());
+    let (mut next, mut repeat_at) = (0, Instant::now());
+    let (mut done, mut finished, mut again) = (Vec::new(), Vec::new(), Vec::new());
+    // The ends of the pauses that receivers have asked for.
+    let mut pauses = BTreeMap::<String, Instant>::new();
+    loop {
+        if !done.is_empty() {
+            done = delete_notices(&term, done).await;
+        }
+        // A lane continues only after the deletion, so that a new leader repeats at most its last message.
+        if done.is_empty() {
+            finished.drain(..).for_each(|lane| lanes.finish(lane));
+        }
+        let (now, deleted_later) = (Instant::now(), done.len());
+        for (destination, number) in read_work(&term.replica.view(), &mut next, now >= repeat_at).or_stop() {
+            done.extend(lanes.push(destination, number, now));
+        }
+        if now >= repeat_at {
+            repeat_at = now + REPEAT_INTERVAL;
+        }
+        for dropped in again
+            .drain(..)
+            .chain(lanes.take_due(now))
+            .filter_map(|batch: Batch| outbox.push(batch.destination.route, batch))
+        {
+            finished.push(dropped.destination.lane);
+            done.extend(dropped.numbers);
+        }
+        term.counters.notices_dropped.add((done.len() - deleted_later) as u64);
+        pauses.retain(|_, end| *end + PROBLEMS_HEAD_START > now);
+        let due_at = |batch: &Batch| {
+            let allowed_at = match pauses.get(&batch.destination.to.to_string()) {
+                Some(end) if batch.destination.is_end => *end + PROBLEMS_HEAD_START,
+                Some(end) => *end,
+                None => now,
+            };
+            batch.not_before.max(allowed_at)
+        };
+        while let Some((mut batch, permits)) = outbox.take(|batch| due_at(batch) <= now) {
+            let (shared, sender) = (term.shared.clone(), sender.clone());
+            in_flight.spawn(async move {
+                let is_done = deliver(&shared, &sender, &mut batch).await;
+                drop(permits);
+                (batch, is_done)
+            });
+        }
+        let due = outbox.sendable().map(due_at).chain(lanes.next_due()).fold(repeat_at, Instant::min);
+        let mut ended = None;
+        tokio::select! {
+            () = term.notify.notified() => {}
+            Some(first) = in_flight.join_next() => ended = Some(first),
+            () = sleep_until(due) => {}
+            // What was sent must be deleted, even if nothing else happens.
+            () = sleep(RETRY_DELAY), if !done.is_empty() => {}
+        }
+        // Collect all finished deliveries, so that one proposal deletes their notifications.
+        for ended in ended.into_iter().chain(std::iter::from_fn(|| in_flight.try_join_next())) {
+            match ended {
+                Ok((batch, true)) => {
+                    finished.push(batch.destination.lane);
+                    done.extend(batch.numbers);
+                }
+                Ok((batch, false)) => {
+                    pauses.extend(batch.pauses_receiver.then(|| (batch.destination.to.to_string(), batch.not_before)));
+                    again.push(batch);
+                }
+                // A bug. The other lanes continue, and the next leader sends this message again.
+                Err(e) => tracing::error!(error = %e, "notification task failed"),
+            }
+        }
+    }
+}
+
+/// Reads the notifications from the number `next` on, and advances it. A repetition for Alertmanager has no number. There is no work before
+/// a restored cluster is started.
+fn read_work(view: &impl View, next: &mut u64, repeats: bool) -> Result<Vec<(Destination, Option<u64>)>, StorageFault> {
+    let (meta, mut work) = (state::read_counters_and_flags(view)?, Vec::new());
+    if meta.restored_from.is_some() {
+        return Ok(work);
+    }
+    while *next < meta.notice_tail {
+        let (from, to) = keys::Notice::starting_at(meta.notice_head.max(*next));
+        *next = meta.notice_tail;
+        for (key, value) in view.scan(Table::Notices, &from, &to, NOTICES_PER_PAGE)? {
+            let notice: Notification = decode_record(Table::Notices, &key, &value)?;
+            let number = keys::Notice::parts(&key)?;
+            let ended_task = notice.report.task.filter(|_| matches!(notice.event, Event::End { .. }));
+            work.push((find_destination(view, notice.to, notice.namespace, ended_task)?, Some(number)));
+            *next = number + 1;
+        }
+    }
+    if repeats {
+        for channel in Channel::read_all(view)?.into_iter().filter(|channel| channel.format == Format::Alertmanager) {
+            work.push((find_destination(view, NotifyTarget::Channel(channel.name), String::new(), None)?, None));
+        }
+    }
+    Ok(work)
+}
+
+/// Decides which notifications keep their order and share messages. `ended_task` is set for the end of a run.
+fn find_destination(
+    view: &impl View,
+    to: NotifyTarget,
+    namespace: String,
+    ended_task: Option<TaskId>,
+) -> Result<Destination, StorageFault> {
+    let found = match &to {
+        NotifyTarget::Channel(name) => Channel::read(view, name)?.map(|channel| (channel.format, channel.destination)),
+        NotifyTarget::Address(address) => Endpoint::parse_own(address).ok().map(|to| (to.format, to.destination())),
+    };
+    let (format, origin) = found.unwrap_or((Format::Webhook, String::new()));
+    let is_alarm = namespace.is_empty();
+    let (scope, sender) = match (ended_task, format) {
+        (Some(task), _) => (format!("task {task}"), namespace.as_str()),
+        // Alertmanager has a single lane, because each message to it lists all open problems.
+        (_, Format::Alertmanager) => ("all".to_owned(), ""),
+        // One message to a channel has problems of several namespaces, so it does not count against the share of any of them.
+        _ if to.channel().is_some() && !is_alarm && format != Format::PagerDuty => {
+            ("all".to_owned(), ADDRESS_NAMESPACE)
+        }
+        _ => (format!("namespace {namespace}"), namespace.as_str()),
+    };
+    Ok(Destination {
+        lane: QuotaKey::from_name(&format!("{to} {scope}")),
+        route: Route::new(sender, &origin),
+        gathers: !is_alarm,
+        is_end: ended_task.is_some(),
+        is_split: false,
+        items_max: if ended_task.is_some() { 1 } else { formats::items_max(format) },
+        to,
+        namespace,
+    })
+}
+
+/// Makes one attempt. Returns whether the batch is done, or else sets the time of the next attempt.
+async fn deliver(shared: &Arc<SharedNodeState>, sender: &Sender, batch: &mut Batch) -> bool {
+    let (node, destination, numbers) = (shared.clone(), batch.destination.clone(), batch.numbers.clone());
+    let composed = offload(move || compose(&node, &destination, &numbers)).await;
+    // `offload` has logged any panic.
+    let Ok(Some((composed, newest))) = composed else {
+        return true;
+    };
+    let is_shared =
+        |message: &Message| message.items.windows(2).any(|pair| pair[0].notice.namespace != pair[1].notice.namespace);
+    let has_shared = composed.as_ref().is_ok_and(|(_, messages)| messages.iter().any(is_shared));
+    let outcome = match composed {
+        Ok((endpoint, messages)) => {
+            // A channel belongs to the cluster, so its requests are not made on behalf of a namespace.
+            let namespace = batch.destination.to.channel().map_or(batch.destination.namespace.as_str(), |_| "");
+            on_behalf_of(namespace, sender.send_all(&endpoint, &messages)).await
+        }
+        // A new leader may still lack the key for the URL of a channel.
+        Err(problem) if batch.destination.to.channel().is_some() => SendOutcome::Later(Answer::new(problem)),
+        Err(problem) => SendOutcome::Refused(Answer::new(problem)),
+    };
+    batch.tries += 1;
+    let (count, tries) = (batch.numbers.len() as u64, batch.tries);
+    let receiver = describe_receiver(&batch.destination.to);
+    let (is_done, failure) = match outcome {
+        SendOutcome::Taken(_) => {
+            shared.counters.notices_sent.add(count);
+            (true, None)
+        }
+        // One namespace can make a message too large, or trip a filter. It must not take the notifications of the others with it.
+        SendOutcome::Refused(_) if has_shared => {
+            batch.destination.is_split = true;
+            return false;
+        }
+        SendOutcome::Later(problem) if shared.clock.now().millis_since(newest) < NOTICE_AGE_MS_MAX => {
+            tracing::info!(receiver, tries, %problem, "notification failed, will retry");
+            let delay = retry_delay(tries).max(problem.retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
+            (batch.not_before, batch.pauses_receiver) = (Instant::now() + delay, problem.retry_after.is_some());
+            if delay < retry_delay(TRIES_UNTIL_PROBLEM) {
+                return false;
+            }
+            (false, Some(problem))
+        }
+        SendOutcome::Later(problem) | SendOutcome::Refused(problem) => {
+            shared.counters.notices_failed.add(count);
+            tracing::warn!(receiver, tries, %problem, "notification given up");
+            (true, Some(problem))
+        }
+    };
+    let calm_ms = if batch.destination.is_end { CALM_MS } else { 0 };
+    record_receiver(shared, (&batch.destination.namespace, &batch.destination.to), failure, calm_ms).await;
+    is_done
+}
+
+/// An endpoint with its messages, or why nothing can be sent.
+type Composed = Result<(Endpoint, Vec<Message>), String>;
+
+/// Reads a batch, and the time of its newest notification. Returns `None` if there is nothing to send.
+fn compose(shared: &SharedNodeState, destination: &Destination, numbers: &[u64]) -> Option<(Composed, Timestamp)> {
+    let (view, now) = (shared.replica.view(), shared.clock.now());
+    let format = match destination.to.channel() {
+        // A deleted channel gets nothing more.
+        Some(name) => Channel::read(&view, name).or_stop()?.format,
+        None => Format::Webhook,
+    };
+    let read = |number: &u64| read_record(&view, &Key::Notice(*number)).or_stop();
+    let mut notices: Vec<Notification> = numbers.iter().filter_map(read).collect();
+    let newest = notices.last().map_or(now, |notice| notice.at);
+    if format.tracks_incidents() && notices.iter().any(|notice| matches!(notice.event, Event::End { .. })) {
+        return Some((
+            Err("its format takes only problems, but a task sends it the end of each run".to_owned()),
+            newest,
+        ));
+    }
+    if format == Format::Alertmanager {
+        notices = read_alert_state(&view, &destination.to, notices, now).or_stop();
+    }
+    notices.first()?;
+    if destination.is_split {
+        notices.sort_by(|one, other| one.namespace.cmp(&other.namespace));
+    }
+    let composed = Endpoint::resolve(shared, &view, &destination.namespace, &destination.to).map(|endpoint| {
+        let groups = notices.chunk_by(|one, other| !destination.is_split || one.namespace == other.namespace);
+        let items_max = formats::items_max(endpoint.format);
+        let parts = groups.flat_map(|group| group.chunks(items_max));
+        (endpoint, parts.map(|part| Message::new(shared, &view, part.to_vec())).collect())
+    });
+    Some((composed, newest))
+}
+
+/// Returns the present state of the problems in `notices`, and of all open ones of a receiver. Alertmanager must not get an old message:
+/// it would fire an alert that is over, or resolve a newer one.
+fn read_alert_state(
+    view: &impl View,
+    to: &NotifyTarget,
+    notices: Vec<Notification>,
+    now: Timestamp,
+) -> Result<Vec<Notification>, StorageFault> {
+    let (mut alerts, mut open) = (BTreeMap::new(), Vec::new());
+    for mut notice in notices {
+        if let Event::Problem { id, stage, .. } = &mut notice.event {
+            *stage = Stage::Closed;
+            open.extend(Problem::read(view, id)?);
+            alerts.insert(id.clone(), notice);
+        }
+    }
+    for kind in ProblemKind::ALL {
+        let ((mut from, end), mut left) = (keys::Problem::with(kind as u8).all(), REPEATED_PER_KIND_MAX);
+        while left > 0
+            && let Some(first) = Problem::scan(view, (from, end.clone()), 1)?.pop()
+        {
+            let range = keys::Problem::with(kind as u8).with(&first.id.namespace).all();
+            from = range.1.clone();
+            let of_namespace = Problem::scan(view, range, left.div_ceil(2))?;
+            left -= of_namespace.len();
+            open.extend(of_namespace);
+        }
+    }
+    for problem in open.into_iter().filter(|problem| problem.receivers.contains(to)) {
+        let notice = Notification::for_problem(to, &problem, Stage::Opened, now);
+        alerts.insert(problem.id, notice);
+    }
+    Ok(alerts.into_values().collect())
+}
+
+fn describe_receiver(to: &NotifyTarget) -> String {
+    match to {
+        NotifyTarget::Channel(name) => format!("Channel {name}"),
+        NotifyTarget::Address(address) => {
+            Endpoint::parse_own(address).map_or("An address".to_owned(), |to| to.destination())
+        }
+    }
+}
+
+/// Opens the problem of a receiver that has failed, or closes it after `calm_ms` without a failure.
+/// If the proposal is lost, the next message makes it again.
+async fn record_receiver(
+    shared: &SharedNodeState,
+    (namespace, to): (&str, &NotifyTarget),
+    failure: Option<Answer>,
+    calm_ms: i64,
+) {
+    let id = ProblemId::for_receiver(namespace, to);
+    let known = Problem::read(&shared.replica.view(), &id).or_stop();
+    let (mut open, mut close, review) = (Vec::new(), Vec::new(), Vec::new());
+    match (failure, known.map(|known| shared.clock.now().millis_since(known.reported_at).abs())) {
+        (None, Some(age_ms)) if age_ms >= calm_ms => close.push(id),
+        (None, _) => return,
+        // One log entry a minute is enough for a receiver that rejects every run.
+        (Some(_), Some(..60_000)) => return,
+        (Some(failure), _) => {
+            let message = format!("does not accept notifications: {}", failure.status);
+            let advice = "check its address and format, and whether the nodes can reach it; \
+                          or stop using it, and dismiss this problem";
+            let report = Report { name: Some(describe_receiver(to)), ..Report::observed(message, advice) };
+            // The body stays out of the message, which lists of channels and warnings show to callers with fewer rights.
+            let report = report.with_output(failure.body.as_bytes());
+            open.push((id, report));
+        }
+    }
+    if let Err(e) = propose_one(shared, Command::Problems { open, close, review }).await {
+        tracing::info!(error = %e, "state of a receiver not recorded");
+    }
+}
+
+/// Sends a problem that is not in the state to a channel, once and from this node. Returns the response, as an error unless it accepts.
+pub(crate) async fn send_directly(
+    shared: &SharedNodeState,
+    channel: &str,
+    problem: &Problem,
+    stage: Stage,
+) -> Result<String, String> {
+    let to = NotifyTarget::Channel(channel.to_owned());
+    let (endpoint, message) = {
+        let (view, notice) = (shared.replica.view(), Notification::for_problem(&to, problem, stage, problem.since));
+        (Endpoint::resolve(shared, &view, "", &to)?, Message::new(shared, &view, vec![notice]))
+    };
+    match Sender::new(shared).send_all(&endpoint, &[message]).await {
+        SendOutcome::Taken(answer) => Ok(answer.to_string()),
+        SendOutcome::Later(answer) | SendOutcome::Refused(answer) => Err(answer.to_string()),
+    }
+}
+
+/// Sends a test message. Returns the response, as an error unless it accepts.
+pub(crate) async fn send_test(shared: &SharedNodeState, channel: &Channel, by: &str) -> Result<String, String> {
+    let name = &channel.name;
+    let text = format!("this is a test of the channel {name}, by {by}. Nothing is wrong.");
+    let report = Report::observed(text, "");
+    let problem = Problem::new(ProblemId::new(ProblemKind::Cluster, "", "test"), report, shared.clock.now());
+    let answer = send_directly(shared, name, &problem, Stage::Opened).await?;
+    // Only PagerDuty needs the test alert closed. Alertmanager expires it, and would not pass on an alert that is resolved at once.
+    if channel.format == Format::PagerDuty {
+        send_directly(shared, name, &problem, Stage::Closed).await?;
+    }
+    record_receiver(shared, ("", &NotifyTarget::Channel(name.clone())), None, 0).await;
+    Ok(answer)
+}
+
+/// Deletes notifications. Returns those that must be deleted later.
+async fn delete_notices(shared: &SharedNodeState, mut numbers: Vec<u64>) -> Vec<u64> {
+    let rest = numbers.split_off(numbers.len().min(DELETED_PER_ROUND_MAX));
+    let delete = |part: &[u64]| CommandWithOrigin::from_leader(Command::NoticesDone { numbers: part.to_vec() });
+    let items: Vec<CommandWithOrigin> = numbers.chunks(ITEMS_PER_COMMAND_MAX).map(delete).collect();
+    let results = shared.replica.propose_internal(items).await;
+    match results.into_iter().find_map(Result::err) {
+        None => rest,
+        Some(e) => {
+            tracing::info!(error = %e, "notifications not deleted, retrying");
+            numbers.extend(rest);
+            numbers
+        }
+    }
+}
+
+fn retry_delay(tries: u32) -> Duration {
+    FIRST_RETRY_DELAY.saturating_mul(3u32.saturating_pow(tries.saturating_sub(1))).min(RETRY_DELAY_MAX)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use sched_core::tables::codec::{Kind, encode};
+    use sched_core::tables::{Change, MemTables};
+
+    #[test]
+    fn many_problems_of_one_namespace_do_not_let_the_alerts_of_another_expire() {
+        let to = NotifyTarget::Channel("ops".to_owned());
+        let put = |(number, namespace): (usize, &str)| {
+            let id = ProblemId::new(ProblemKind::ALL[0], namespace, number.to_string());
+            let mut problem = Problem::new(id, Report::observed("", ""), Timestamp::EPOCH);
+            problem.receivers.extend((namespace == "shop").then(|| to.clone()));
+            Change::Put {
+                table: problem.id.key().table(),
+                key: problem.id.key().encode(),
+                value: encode(Kind::Problem, &problem),
+            }
+        };
+        let namespaces = std::iter::repeat_n("blog", REPEATED_PER_KIND_MAX).chain(["shop"]);
+        let mut tables = MemTables::new();
+        tables.write(Vec::from_iter(namespaces.enumerate().map(put)));
+        let repeated = read_alert_state(&tables, &to, Vec::new(), Timestamp::EPOCH).unwrap();
+        assert_eq!(repeated.len(), 1);
+    }
+
+    #[test]
+    fn retry_delay_grows_up_to_two_minutes() {
+        let pauses = [1, 2, 3, 5, 6, 100].map(|tries| retry_delay(tries).as_secs());
+        assert_eq!(pauses, [1, 3, 9, 81, 120, 120]);
+    }
+}

@@ -1,0 +1,168 @@
+//! Outgoing requests that wait for their turn: notifications, and pings of runs.
+//!
+//! Each namespace has a [share](crate::shared::shares) of those that wait and of those in flight. Alarms come first, and need no share. A host that
+//! hangs delays only the requests of the same namespace to that host.
+
+use crate::shared::shares::{Permit, QuotaKey, Shares};
+use reqwest::Url;
+use std::collections::{BTreeMap, VecDeque};
+
+/// The limits that a namespace has while no other namespace uses the outbox.
+#[derive(Clone, Copy)]
+pub(crate) struct OutboxLimits {
+    pub(crate) waiting: usize,
+    pub(crate) in_flight: usize,
+    pub(crate) in_flight_per_host: usize,
+}
+
+/// Sender and receiver of a request.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Route {
+    /// The sending namespace; `None` for an alarm of the cluster.
+    namespace: Option<QuotaKey>,
+    /// Host and port, for this namespace: many namespaces use the same chat service.
+    host: QuotaKey,
+}
+
+impl Route {
+    /// Returns the route to an address. An alarm has an empty namespace. Mails have an empty address: all go to one relay.
+    pub(crate) fn new(namespace: &str, url: &str) -> Self {
+        let origin = Url::parse(url).map(|url| url.origin().ascii_serialization());
+        Self {
+            namespace: (!namespace.is_empty()).then(|| QuotaKey::from_name(namespace)),
+            host: QuotaKey::from_name(&format!("{namespace} {}", origin.unwrap_or_default())),
+        }
+    }
+}
+
+/// The permits of a request in flight.
+pub(crate) type InFlight = (Permit, Option<Permit>);
+
+/// The waiting requests of a namespace with their hosts, oldest first.
+type Line<T> = VecDeque<(QuotaKey, T, Option<Permit>)>;
+
+/// Waiting requests, and the counts of those in flight.
+pub(crate) struct Outbox<T> {
+    limits: OutboxLimits,
+    lines: BTreeMap<Option<QuotaKey>, Line<T>>,
+    waiting: Shares,
+    in_flight: Shares,
+    hosts: Shares,
+}
+
+impl<T> Outbox<T> {
+    pub(crate) fn new(limits: OutboxLimits) -> Self {
+        Self {
+            limits,
+            lines: BTreeMap::new(),
+            waiting: Shares::default(),
+            in_flight: Shares::default(),
+            hosts: Shares::default(),
+        }
+    }
+
+    /// Adds a request. If its namespace has used up its share, drops and returns the oldest request of that namespace.
+    pub(crate) fn push(&mut self, route: Route, request: T) -> Option<T> {
+        let line = self.lines.entry(route.namespace).or_default();
+        let has_room = match route.namespace {
+            Some(namespace) => self.waiting.has_room_for(namespace, self.limits.waiting),
+            None => line.len() < self.limits.waiting,
+        };
+        let dropped = if has_room { None } else { line.pop_front() };
+        let permit = route.namespace.map(|namespace| self.waiting.take(namespace));
+        line.push_back((route.host, request, permit));
+        dropped.map(|(_, request, _)| request)
+    }
+
+    /// Takes the next request that is due and has a permit. It is in flight until the caller drops its permits.
+    pub(crate) fn take(&mut self, is_due: impl Fn(&T) -> bool) -> Option<(T, InFlight)> {
+        let first_due = |namespace: &Option<QuotaKey>| {
+            let (index, _) = self.sendable_in(*namespace).find(|(_, request)| is_due(request))?;
+            let standing = namespace.map(|namespace| self.in_flight.standing(namespace));
+            Some((standing, *namespace, index))
+        };
+        let (_, namespace, index) = self.lines.keys().filter_map(first_due).min()?;
+        let line = self.lines.get_mut(&namespace)?;
+        let (host, request, _) = line.remove(index)?;
+        if line.is_empty() {
+            self.lines.remove(&namespace);
+        }
+        let permit = namespace.map(|namespace| self.in_flight.take(namespace));
+        Some((request, (self.hosts.take(host), permit)))
+    }
+
+    /// Returns the requests that would get a permit if they were due.
+    pub(crate) fn sendable(&self) -> impl Iterator<Item = &T> {
+        let found = self.lines.keys().flat_map(|namespace| self.sendable_in(*namespace));
+        found.map(|(_, request)| request)
+    }
+
+    /// Returns the requests of one namespace that the limits allow to be sent, with their positions in its line.
+    fn sendable_in(&self, namespace: Option<QuotaKey>) -> impl Iterator<Item = (usize, &T)> {
+        let has_room = namespace.is_none_or(|namespace| self.in_flight.has_room_for(namespace, self.limits.in_flight));
+        let line = self.lines.get(&namespace).filter(|_| has_room);
+        let all = line.into_iter().flatten().enumerate();
+        // Most requests of a long line wait for one host, which is looked up once.
+        let mut full = None;
+        all.filter_map(move |(index, (host, request, _))| {
+            if full == Some(*host) || self.hosts.held_by(*host) >= self.limits.in_flight_per_host {
+                full = Some(*host);
+                return None;
+            }
+            Some((index, request))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns an outbox of these requests, which are numbered from 0, and the numbers that it has dropped.
+    fn outbox_of(requests: &[(&str, &str)]) -> (Outbox<usize>, Vec<usize>) {
+        let mut outbox = Outbox::new(OutboxLimits { waiting: 8, in_flight: 4, in_flight_per_host: 2 });
+        let routes = requests.iter().map(|(namespace, url)| Route::new(namespace, url));
+        let numbered = routes.enumerate();
+        let dropped = numbered.filter_map(|(n, route)| outbox.push(route, n)).collect();
+        (outbox, dropped)
+    }
+
+    fn take_all(outbox: &mut Outbox<usize>) -> (Vec<usize>, Vec<InFlight>) {
+        std::iter::from_fn(|| outbox.take(|_| true)).unzip()
+    }
+
+    #[test]
+    fn hanging_host_delays_only_the_requests_of_one_namespace_to_it() {
+        let urls = ["http://x/1", "http://X:80/2", "http://u@x/?3", "http://y"];
+        let (mut outbox, _) = outbox_of(&urls.map(|url| ("a", url)));
+        let (taken, mut permits) = take_all(&mut outbox);
+        assert_eq!(taken, [0, 1, 3]);
+        outbox.push(Route::new("b", "http://x/1"), 4);
+        assert_eq!(take_all(&mut outbox).0, [4]);
+        drop(permits.remove(0));
+        assert_eq!(take_all(&mut outbox).0, [2]);
+    }
+
+    #[test]
+    fn alarms_come_first_and_also_when_all_places_are_taken() {
+        let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", ""];
+        let (mut outbox, _) = outbox_of(&names.map(|namespace| (namespace, "http://x")));
+        let (taken, _permits) = take_all(&mut outbox);
+        assert_eq!((taken[0], taken.len()), (9, 9));
+        outbox.push(Route::new("", "http://x"), 10);
+        assert_eq!(take_all(&mut outbox).0, [10]);
+    }
+
+    #[test]
+    fn flood_drops_only_its_own_oldest_requests() {
+        let requests = [&[("", ""), ("b", "")][..], &[("a", ""); 10], &[("b", "")]].concat();
+        assert_eq!(outbox_of(&requests).1, [2, 3]);
+    }
+
+    #[test]
+    fn request_that_is_not_due_delays_no_other() {
+        let (mut outbox, _) = outbox_of(&[("a", ""); 2]);
+        assert_eq!(outbox.take(|n| *n > 0).map(|(n, _)| n), Some(1));
+        assert_eq!(outbox.sendable().collect::<Vec<_>>(), [&0]);
+    }
+}

@@ -1,0 +1,107 @@
+//! The alarm of a node that reaches no majority. The cluster cannot record it, so the node sends it itself.
+//!
+//! Of several nodes without a majority that still reach each other, the one with the lowest number speaks.
+
+use super::notify;
+use crate::leader::cluster::clocks;
+use crate::shared::{SharedNodeState, StopOnFault};
+use futures::future::join_all;
+use sched_core::alerts::channel::{Channel, Format};
+use sched_core::alerts::notice::Stage;
+use sched_core::alerts::problem::{Problem, ProblemId, ProblemKind};
+use sched_core::alerts::report::Report;
+use sched_core::config::Config;
+use sched_raft::BootstrapState;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep};
+
+/// How often to check for a quorum.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the quorum must be missing before the alarm is sent. It is enough for many elections.
+const ALARM_DELAY: Duration = Duration::from_secs(30);
+/// Attempts to tell a channel that the alarm is over: for an hour.
+const CLOSING_TRIES_MAX: u32 = 60;
+
+/// Watches for a majority until it is aborted.
+pub(crate) async fn run(shared: Arc<SharedNodeState>) {
+    let mut closings = JoinSet::new();
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let (alarm, mut told) = (no_quorum_alarm(&shared), BTreeMap::new());
+        let mut next_try = Instant::now() + ALARM_DELAY;
+        while !has_quorum(&shared).await {
+            if Instant::now() >= next_try && should_send_alarm(&shared).await {
+                next_try = Instant::now() + notify::REPEAT_INTERVAL;
+                // The end of an earlier alarm must not follow this one.
+                closings.shutdown().await;
+                tracing::error!(text = alarm.report.message(), advice = alarm.report.advice(), "alarm");
+                send_alarm(&shared, &alarm, &mut told).await;
+            }
+            sleep(CHECK_INTERVAL).await;
+        }
+        // Send the end of the alarm to every channel that was tried: the alarm may have arrived even without a response.
+        for channel in told.into_keys() {
+            closings.spawn(send_end(shared.clone(), channel, alarm.clone()));
+        }
+    }
+}
+
+async fn has_quorum(shared: &SharedNodeState) -> bool {
+    let belongs = matches!(&*shared.replica.watch_bootstrap_state().borrow(), BootstrapState::Done { .. });
+    !belongs || shared.replica.read_barrier().await.is_ok()
+}
+
+/// Sends the alarm to the default channels that have not accepted it yet, and repeats it for Alertmanager.
+async fn send_alarm(shared: &SharedNodeState, alarm: &Problem, told: &mut BTreeMap<String, bool>) {
+    let config = Config::read(&shared.replica.view()).or_stop();
+    let mut channels = Channel::read_all(&shared.replica.view()).or_stop();
+    channels.retain(|Channel { name, format, .. }| {
+        config.default_channels().contains(name) && (told.get(name) != Some(&true) || *format == Format::Alertmanager)
+    });
+    let sent = channels.iter().map(|channel| notify::send_directly(shared, &channel.name, alarm, Stage::Opened));
+    for (answer, channel) in join_all(sent).await.into_iter().zip(channels) {
+        if let Err(problem) = &answer {
+            tracing::warn!(channel = channel.name, problem, "alarm not sent");
+        }
+        told.insert(channel.name, answer.is_ok());
+    }
+}
+
+async fn send_end(shared: Arc<SharedNodeState>, channel: String, mut alarm: Problem) {
+    alarm.report = alarm.report.into_closing(None);
+    for _ in 0..CLOSING_TRIES_MAX {
+        let Err(problem) = notify::send_directly(&shared, &channel, &alarm, Stage::Closed).await else {
+            return;
+        };
+        tracing::warn!(channel, problem, "end of an alarm not sent");
+        sleep(notify::REPEAT_INTERVAL).await;
+    }
+}
+
+fn no_quorum_alarm(shared: &SharedNodeState) -> Problem {
+    let name = &shared.config.name;
+    let report = Report::observed(
+        format!("no quorum: node {name} reaches no majority of the nodes; without one, no task starts"),
+        "start the other nodes, or check the network between them; `schedcli cluster nodes` shows who answers",
+    );
+    Problem::new(ProblemId::new(ProblemKind::Cluster, "", format!("quorum:{name}")), report, shared.clock.now())
+}
+
+/// Whether this node sends the alarm: no reachable member has a lower id. A restored cluster sends nothing before it is started.
+async fn should_send_alarm(shared: &SharedNodeState) -> bool {
+    let config = Config::read(&shared.replica.view()).or_stop();
+    if config.default_channels().is_empty() || shared.metadata().restored_from.is_some() {
+        return false;
+    }
+    let this = shared.replica.node();
+    let lower = shared.replica.members().into_iter().filter(|member| member.node < this);
+    for member in lower {
+        if clocks::fetch_member_status(shared, &member).await.is_some() {
+            return false;
+        }
+    }
+    true
+}

@@ -1,0 +1,365 @@
+//! Compares leader time with the other voters' clocks.
+//!
+//! Leader time slowly follows the median of the voters' clocks. When it differs too much from the majority, or the state's time is too far
+//! ahead, nothing is fired. If a majority agrees on another time, this node tries to hand over leadership. If no majority agrees on any
+//! time (for example, one of three nodes is down and one is wrong), only the node whose clock is farther from the state's time hands over,
+//! so that leadership does not alternate.
+//!
+//! Clocks may be set while nodes run: a machine without a battery boots with an arbitrary time, and NTP corrects it later. A single voter
+//! has no clock to compare with and follows its own. If every voter's clock shows that the state's time is ahead, it is set back.
+
+use crate::auth::internal_request;
+use crate::health::SKEW_MS_MAX;
+use crate::leader::{LeaderTerm, propose_one};
+use crate::shared::SharedNodeState;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use sched_core::command::Command;
+use sched_core::{NodeId, Timestamp};
+use sched_proto::metadata;
+use sched_proto::v1::scheduler_client::SchedulerClient;
+use sched_proto::v1::{StatusReply, StatusRequest};
+use sched_raft::Member;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// Interval between comparisons.
+const COMPARE_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval at which a single voter checks its own clock.
+const SINGLE_VOTER_CHECK_INTERVAL: Duration = Duration::from_millis(200);
+/// Delay before the first comparison is repeated while no majority answers, and before the second one, which asks all voters.
+const FIRST_COMPARE_RETRY_DELAY: Duration = Duration::from_millis(200);
+/// Delay before a voter that has not answered is asked again in the first comparison, on which all starts wait.
+const VOTER_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Timeout for the first comparison. The set of voters may change meanwhile.
+const FIRST_COMPARE_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for one reply. A late reply says little about the clock.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
+/// Differences up to this are network latency.
+const IGNORED_SKEW_MS_MAX: i64 = 5;
+
+/// One voter's clock, compared with this node's leader time.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct ClockSkew {
+    /// Node id.
+    pub(crate) node: u64,
+    /// Client address.
+    pub(crate) address: String,
+    /// Positive if its clock is ahead of leader time, negative if behind.
+    pub(crate) ahead_ms: i64,
+}
+
+/// Compares clocks until the term ends. Nothing is fired before the first comparison, which ends as soon as a majority has answered.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let mut first = true;
+    let mut own = ClockJumpDetector::new(&term);
+    loop {
+        let voters = term.replica.members().iter().filter(|member| member.voter).count();
+        let mut verdict = ClockCheckResult::Unknown;
+        if voters == 1 {
+            own.follow_wall_clock(&term);
+        } else {
+            term.clock.detach_from_wall_clock();
+        }
+        if first {
+            verdict = evaluate_voter_skews(&term, voters, &collect_first_answers(&term, voters / 2).await);
+        }
+        // If the first replies are inconclusive, ask all voters.
+        if !first || !matches!(verdict, ClockCheckResult::Fine { .. } | ClockCheckResult::Unknown) {
+            let differences = measure_skews(&term, voters).await;
+            verdict = evaluate_voter_skews(&term, voters, &differences);
+            record_skews(&term, differences);
+        }
+        let period = if voters == 1 { SINGLE_VOTER_CHECK_INTERVAL } else { COMPARE_INTERVAL };
+        term.state_ahead.store(false, Ordering::Relaxed);
+        let pause = match verdict {
+            ClockCheckResult::Unknown => period,
+            ClockCheckResult::Fine { ahead_ms } => {
+                confirm_leader_time(&term, ahead_ms, first);
+                period
+            }
+            ClockCheckResult::Apart { ms } => {
+                term.clock.set_confirmed(false);
+                suspend_starting_due_tasks(&term, "this leader's clock differs from the majority's", ms);
+                term.hand_over().await;
+                COMPARE_INTERVAL
+            }
+            ClockCheckResult::Unsettled { ms, make_way } => {
+                term.clock.set_confirmed(false);
+                suspend_starting_due_tasks(&term, "no majority of the voters' clocks agrees on any time", ms);
+                if make_way {
+                    term.hand_over().await;
+                }
+                COMPARE_INTERVAL
+            }
+            ClockCheckResult::StateAhead { ms } => {
+                // Another leader would see the same, so handing over does not help.
+                term.clock.set_confirmed(true);
+                term.state_ahead.store(true, Ordering::Relaxed);
+                suspend_starting_due_tasks(&term, "the state's time is ahead of the majority's clocks", ms);
+                // If a voter is missing or disagrees, wait until the clocks catch up or an operator resets the time.
+                if !first && all_clocks_agree(&term, voters) {
+                    rewind_clock(&term, ms).await;
+                }
+                period
+            }
+        };
+        // Ask all voters soon, to find any wrong clock.
+        let pause = if first { FIRST_COMPARE_RETRY_DELAY } else { pause };
+        first &= verdict == ClockCheckResult::Unknown;
+        tokio::time::sleep(pause).await;
+    }
+}
+
+/// Detects changes of a single voter's own clock.
+struct ClockJumpDetector {
+    /// Time since boot and wall clock at the last check.
+    last: (Duration, Timestamp),
+}
+
+impl ClockJumpDetector {
+    fn new(shared: &SharedNodeState) -> Self {
+        Self { last: (shared.clock.since_boot(), shared.clock.now()) }
+    }
+
+    /// Follows the wall clock. After a change, nothing is fired until the new time is confirmed.
+    fn follow_wall_clock(&mut self, term: &LeaderTerm) {
+        term.clock.follow_wall_clock();
+        let (boot, wall) = std::mem::replace(self, Self::new(term)).last;
+        let elapsed_ms = i64::try_from((self.last.0 - boot).as_millis()).unwrap_or(i64::MAX);
+        let ahead_ms = self.last.1.millis_since(wall).saturating_sub(elapsed_ms);
+        if ahead_ms.saturating_abs() > SKEW_MS_MAX {
+            tracing::warn!(ahead_ms, term = term.number, "system clock was changed, following it");
+            term.clock_apart.store(true, Ordering::Relaxed);
+        }
+    }
+}
+
+/// Whether all other voters have answered and their clocks confirm leader time.
+fn all_clocks_agree(term: &LeaderTerm, voters: usize) -> bool {
+    let known = term.clocks.lock();
+    known.len() + 1 == voters && !known.iter().any(ClockSkew::exceeds_limit)
+}
+
+/// Sets the state's time back to leader time. Occurrences that were decided stay decided, so none runs twice.
+async fn rewind_clock(term: &LeaderTerm, ms: i64) {
+    let to = term.clock.now();
+    tracing::warn!(ms, %to, term = term.number, "all voters' clocks were set back, setting back the state's time");
+    if let Err(e) = propose_one(term, Command::ResetClock { to }).await {
+        tracing::warn!(error = %e, term = term.number, "state's time not set back");
+    }
+}
+
+fn evaluate_voter_skews(shared: &SharedNodeState, voters: usize, differences: &[ClockSkew]) -> ClockCheckResult {
+    let ahead_ms = differences.iter().map(|d| d.ahead_ms).collect();
+    evaluate_clocks(voters, ahead_ms, shared.metadata().now.millis_since(shared.clock.now()))
+}
+
+/// Asks the other voters for their clocks until `enough` have answered. After a rolling restart, one may not listen yet, and the old leader
+/// may stop in the middle of its reply. So each is asked until it answers, and delays nothing but itself.
+async fn collect_first_answers(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
+    let voters = other_voters(shared).into_iter();
+    let asked: FuturesUnordered<_> = voters.map(|member| measure_skew_with_retry(shared, member.node)).collect();
+    // Return the replies that have arrived at the timeout: they may be enough if the set of voters has changed.
+    asked.take(enough).take_until(tokio::time::sleep(FIRST_COMPARE_TIMEOUT)).collect().await
+}
+
+/// Asks a voter for its clock until it answers, at the address that the membership has by then.
+async fn measure_skew_with_retry(shared: &SharedNodeState, node: NodeId) -> ClockSkew {
+    loop {
+        let member = other_voters(shared).into_iter().find(|member| member.node == node);
+        if let Some(member) = member
+            && let Some(answer) = measure_skew(shared, member).await
+        {
+            return answer;
+        }
+        tokio::time::sleep(VOTER_RETRY_DELAY).await;
+    }
+}
+
+fn other_voters(shared: &SharedNodeState) -> Vec<Member> {
+    let this = shared.replica.node();
+    let mut members = shared.replica.members();
+    members.retain(|member| member.voter && member.node != this);
+    members
+}
+
+/// Stores the differences, and logs once when a clock goes wrong and when it is right again.
+fn record_skews(term: &LeaderTerm, found: Vec<ClockSkew>) {
+    let mut known = term.clocks.lock();
+    for new in &found {
+        let was = known.iter().any(|old| old.node == new.node && old.exceeds_limit());
+        let (node, address, ahead_ms) = (new.node, &new.address, new.ahead_ms);
+        match (was, new.exceeds_limit()) {
+            (false, true) => tracing::error!(
+                node,
+                address,
+                ahead_ms,
+                term = term.number,
+                "a voter's clock differs from leader time, check its NTP"
+            ),
+            (true, false) => tracing::info!(node, address, term = term.number, "a voter's clock is right again"),
+            _ => {}
+        }
+    }
+    *known = found;
+}
+
+impl ClockSkew {
+    fn exceeds_limit(&self) -> bool {
+        self.ahead_ms.saturating_abs() > SKEW_MS_MAX
+    }
+}
+
+fn confirm_leader_time(term: &LeaderTerm, ahead_ms: i64, first: bool) {
+    term.clock.set_confirmed(true);
+    // The second comparison follows the first immediately, so do not adjust the time yet.
+    if !first && ahead_ms.abs() > IGNORED_SKEW_MS_MAX {
+        term.clock.slew(ahead_ms, COMPARE_INTERVAL);
+    }
+    if term.clock_apart.swap(false, Ordering::Relaxed) {
+        if !first {
+            tracing::warn!(term = term.number, "clocks agree again, firing tasks again");
+        }
+        term.ticker.request_full_scan();
+    }
+}
+
+fn suspend_starting_due_tasks(term: &LeaderTerm, what: &str, ms: i64) {
+    term.clock_apart.store(true, Ordering::Relaxed);
+    tracing::error!(term = term.number, ms, "{what}: no tasks are fired; check the clocks (NTP) of all nodes");
+}
+
+impl LeaderTerm {
+    /// Returns leader time if a majority's clocks confirm it and the state's time is too far ahead.
+    pub(crate) fn rewind_target(&self) -> Option<Timestamp> {
+        self.state_ahead.load(Ordering::Relaxed).then(|| self.clock.now())
+    }
+}
+
+/// Asks the other voters for their clocks until `enough` have answered. Voters that time out are left out.
+pub(crate) async fn measure_skews(shared: &SharedNodeState, enough: usize) -> Vec<ClockSkew> {
+    let others = other_voters(shared).into_iter();
+    let asked: FuturesUnordered<_> = others.map(|member| measure_skew(shared, member)).collect();
+    asked.filter_map(std::future::ready).take(enough).collect().await
+}
+
+async fn measure_skew(shared: &SharedNodeState, member: Member) -> Option<ClockSkew> {
+    let (reply, way_ms) = fetch_member_status(shared, &member).await?;
+    let ahead_ms = reply.now_unix_ms.saturating_add(way_ms).saturating_sub(shared.clock.now().as_millis());
+    Some(ClockSkew { node: member.node.0, address: member.client_address, ahead_ms })
+}
+
+/// Returns a member's status, and its age in milliseconds. Another node, even of another cluster, may answer at the member's address by
+/// now; such replies are ignored.
+pub(crate) async fn fetch_member_status(shared: &SharedNodeState, member: &Member) -> Option<(StatusReply, i64)> {
+    let mut client = SchedulerClient::new(shared.channels.get(&member.client_address)?);
+    let mut request = internal_request(shared, StatusRequest {});
+    // Mark the call as forwarded, so that the member answers itself instead of asking its leader.
+    metadata::set_forwarded_for(request.metadata_mut(), shared.replica.node().0, 0);
+    let sent = shared.clock.since_boot();
+    let reply = timeout(ANSWER_TIMEOUT, client.status(request)).await.ok()?.ok()?.into_inner();
+    let cluster = shared.cluster_id();
+    if reply.node != member.node.0 || reply.cluster != cluster {
+        return None;
+    }
+    let way_ms = i64::try_from((shared.clock.since_boot() - sent).as_millis() / 2).unwrap_or(0);
+    Some((reply, way_ms))
+}
+
+#[derive(PartialEq, Eq, Debug)]
+enum ClockCheckResult {
+    /// Too few voters answered.
+    Unknown,
+    Fine {
+        ahead_ms: i64,
+    },
+    /// A majority agrees on another time. `ms` is how far this node's clock is ahead of it.
+    Apart {
+        ms: i64,
+    },
+    /// No majority agrees on any time. `ms` is how far this node's clock is ahead of the most different one. `make_way` is set if another
+    /// voter's clock is closer to the state's time, the last time that a majority confirmed. This does not show which clock is right, but
+    /// it ends the search for a leader.
+    Unsettled {
+        ms: i64,
+        make_way: bool,
+    },
+    /// The state's time is ahead of the majority's clocks.
+    StateAhead {
+        ms: i64,
+    },
+}
+
+/// Returns the verdict, based on the clocks of this node and of all voters that answered. They must be a majority of all voters. Leader
+/// time is fine only while a majority of all voters is close to it: if two clocks differ, it is unknown which is right.
+fn evaluate_clocks(voters: usize, mut ahead_ms: Vec<i64>, state_ahead_ms: i64) -> ClockCheckResult {
+    ahead_ms.push(0);
+    if ahead_ms.len() <= voters / 2 {
+        return ClockCheckResult::Unknown;
+    }
+    ahead_ms.sort_unstable();
+    let near = |a: i64, b: i64| a.saturating_sub(b).saturating_abs();
+    let majority_at =
+        |middle: i64| ahead_ms.iter().filter(|ahead| near(**ahead, middle) <= SKEW_MS_MAX).count() > voters / 2;
+    // If two clocks are in the middle, take the one closer to this node's.
+    let (lower, upper) = (ahead_ms[(ahead_ms.len() - 1) / 2], ahead_ms[ahead_ms.len() / 2]);
+    let median = if near(lower, 0) <= near(upper, 0) { lower } else { upper };
+    if !majority_at(0) {
+        if ahead_ms.iter().any(|ahead| majority_at(*ahead)) {
+            return ClockCheckResult::Apart { ms: median.saturating_neg() };
+        }
+        let farthest = ahead_ms.iter().copied().max_by_key(|ahead| near(*ahead, 0)).unwrap_or(0);
+        let closest = ahead_ms.iter().map(|ahead| near(*ahead, state_ahead_ms)).min().unwrap_or(0);
+        return ClockCheckResult::Unsettled {
+            ms: farthest.saturating_neg(),
+            make_way: near(0, state_ahead_ms) > closest.saturating_add(SKEW_MS_MAX),
+        };
+    }
+    let state_ahead_ms = state_ahead_ms.saturating_sub(median);
+    if state_ahead_ms > SKEW_MS_MAX {
+        return ClockCheckResult::StateAhead { ms: state_ahead_ms };
+    }
+    ClockCheckResult::Fine { ahead_ms: median }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_majority_decides_which_clock_is_wrong() {
+        use ClockCheckResult::{Apart, Fine, StateAhead, Unknown, Unsettled};
+        assert_eq!(evaluate_clocks(3, vec![], 0), Unknown);
+        assert_eq!(evaluate_clocks(1, vec![], -5), Fine { ahead_ms: 0 });
+        assert_eq!(evaluate_clocks(3, vec![3, 9000], 0), Fine { ahead_ms: 3 });
+        assert_eq!(
+            evaluate_clocks(3, vec![9000], 0),
+            Unsettled { ms: -9000, make_way: false },
+            "two clocks differ: unknown which is right"
+        );
+        // The state's time was confirmed once: only the node that is farther from it hands over.
+        for (others, state_ahead_ms, ms, make_way) in [
+            (vec![9000], 9100, -9000, true),
+            (vec![-9000], -9100, 9000, true),
+            (vec![-9000], -100, 9000, false),
+            (vec![9000, -9000], -100, -9000, false),
+            (vec![i64::MAX], i64::MIN, -i64::MAX, false),
+        ] {
+            assert_eq!(
+                evaluate_clocks(3, others.clone(), state_ahead_ms),
+                Unsettled { ms, make_way },
+                "{others:?} {state_ahead_ms}"
+            );
+        }
+        assert_eq!(evaluate_clocks(5, vec![1, 9000, 9100, 9200], 0), Apart { ms: -9000 });
+        assert_eq!(evaluate_clocks(3, vec![400], 0), Fine { ahead_ms: 0 });
+        assert_eq!(evaluate_clocks(5, vec![1, 2, 9000, -9000], 0), Fine { ahead_ms: 1 });
+        assert_eq!(evaluate_clocks(3, vec![900, 1000], 0), Apart { ms: -900 });
+        assert_eq!(evaluate_clocks(3, vec![-900, -1000], 0), Apart { ms: 900 });
+        assert_eq!(evaluate_clocks(3, vec![1, 2], 60_000), StateAhead { ms: 59_999 });
+        assert_eq!(evaluate_clocks(1, vec![], 60_000), StateAhead { ms: 60_000 });
+    }
+}

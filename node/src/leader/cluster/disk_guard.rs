@@ -1,0 +1,159 @@
+//! The disk guard. It polls the other members for their free disk space, and for faults of their workers.
+//!
+//! New work is rejected while a voter's disk is low and no majority is known to have free space. A single full disk blocks nothing: its
+//! node stops, and the others continue. But a leader with low disk space hands over to a voter that has space.
+
+use crate::leader::cluster::clocks;
+use crate::leader::{LeaderTerm, Leadership};
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use sched_core::Rejection;
+use sched_proto::v1::WorkerFault;
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Interval between polls.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Interval between attempts to hand over, because each is an election.
+const HAND_OVER_INTERVAL: Duration = Duration::from_secs(60);
+/// Retry delay for rejected calls: the time it takes to notice new disk space.
+const RETRY_AFTER_MS: u64 = 1000;
+
+/// Runs the disk guard until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let mut last_hand_over = None;
+    loop {
+        let (low, faulty, verdict) = poll_members(&term).await;
+        log_new_faults(&term, &faulty);
+        *term.faulty_workers.lock() = faulty;
+        let before = term.refusing_work.swap(verdict == DiskCheckResult::Refuse, Ordering::Relaxed);
+        *term.low_disks.lock() = low;
+        match (before, verdict == DiskCheckResult::Refuse) {
+            (false, true) => {
+                tracing::error!(term = term.number, "too few voters have free disk space: rejecting new work")
+            }
+            (true, false) => {
+                tracing::info!(term = term.number, "enough voters have free disk space: accepting new work again")
+            }
+            _ => {}
+        }
+        let again = last_hand_over.is_none_or(|at: Instant| at.elapsed() >= HAND_OVER_INTERVAL);
+        if verdict == DiskCheckResult::MakeWay && again {
+            last_hand_over = Some(Instant::now());
+            tracing::warn!(term = term.number, "low disk space on this leader, handing over leadership");
+            term.hand_over().await;
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Rejects new work while too few voters have free disk space.
+///
+/// # Errors
+/// A temporary error, because the call may repeat an earlier one with unknown outcome; a final one would say that nothing was done.
+pub(crate) fn reject_if_disks_low(leadership: &Leadership) -> Result<(), Rejection> {
+    let Some(term) = leadership.term().filter(|term| term.refuses_work()) else {
+        return Ok(());
+    };
+    let nodes: Vec<String> = term.low_disks.lock().iter().map(ToString::to_string).collect();
+    Err(Rejection::overloaded(
+        format!(
+            "too few nodes have free disk space for new work (below disk_reserve: node {}); free up space, or delete tasks and runs",
+            nodes.join(", node ")
+        ),
+        RETRY_AFTER_MS,
+    ))
+}
+
+/// Logs each new worker fault once.
+fn log_new_faults(term: &LeaderTerm, faulty: &BTreeMap<u64, WorkerFault>) {
+    let known = term.faulty_workers.lock();
+    for (node, WorkerFault { worker, reason }) in faulty.iter().filter(|(node, _)| !known.contains_key(node)) {
+        tracing::error!(node, worker, reason, term = term.number, "worker of a node takes no runs");
+    }
+}
+
+/// Polls the other members about their disks and workers. Only the disks of voters count.
+async fn poll_members(term: &LeaderTerm) -> (BTreeSet<u64>, BTreeMap<u64, WorkerFault>, DiskCheckResult) {
+    let this = term.replica.node();
+    let members = term.replica.members();
+    let others = members.iter().filter(|member| member.node != this);
+    let mut asked: FuturesUnordered<_> =
+        others.map(|member| async { (member.voter, clocks::fetch_member_status(term, member).await) }).collect();
+    let own = term.disk.is_low();
+    let (mut low, mut faulty, mut fine) = (BTreeSet::new(), BTreeMap::new(), usize::from(!own));
+    if own {
+        low.insert(this.0);
+    }
+    while let Some((voter, answer)) = asked.next().await {
+        let Some((reply, _)) = answer else { continue };
+        if let Some(replica) = reply.replica {
+            term.replicas.lock().insert(reply.node, replica);
+        }
+        let itself = reply.nodes.into_iter().find(|node| node.id == reply.node);
+        if let Some(node) = &itself {
+            term.members.lock().insert(node.id, node.clone());
+        }
+        match &itself {
+            _ if !voter => {}
+            Some(node) if node.disk_low => {
+                low.insert(reply.node);
+            }
+            _ => fine += 1,
+        }
+        if let Some(fault) = itself.and_then(|node| node.worker_fault) {
+            faulty.insert(reply.node, fault);
+        }
+    }
+    let voters = members.iter().filter(|member| member.voter).count();
+    let verdict = evaluate_disks(voters, low.len(), fine, own);
+    (low, faulty, verdict)
+}
+
+#[derive(PartialEq, Eq, Debug)]
+enum DiskCheckResult {
+    Fine,
+    /// A majority has space, but this leader does not.
+    MakeWay,
+    /// Too few voters have space: full disks would cost the quorum.
+    Refuse,
+}
+
+/// Returns the verdict from the number of voters with low disks and of those known to have space. A voter that does not answer counts as
+/// neither.
+fn evaluate_disks(voters: usize, low: usize, fine: usize, own: bool) -> DiskCheckResult {
+    match (low, fine > voters / 2) {
+        (0, _) => DiskCheckResult::Fine,
+        (_, false) => DiskCheckResult::Refuse,
+        (_, true) if own => DiskCheckResult::MakeWay,
+        (_, true) => DiskCheckResult::Fine,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn new_work_is_rejected_without_a_majority_with_disk_space() {
+        for (voters, low, fine, own, expected) in [
+            (1, 0, 1, false, DiskCheckResult::Fine),
+            (1, 1, 0, true, DiskCheckResult::Refuse),
+            (3, 0, 3, false, DiskCheckResult::Fine),
+            // No disk is low: voters that do not answer are no reason to reject work.
+            (3, 0, 1, false, DiskCheckResult::Fine),
+            (3, 1, 2, false, DiskCheckResult::Fine),
+            (3, 1, 2, true, DiskCheckResult::MakeWay),
+            (3, 2, 1, false, DiskCheckResult::Refuse),
+            // One is low and one does not answer: the majority needs the low one.
+            (3, 1, 1, false, DiskCheckResult::Refuse),
+            (5, 2, 3, true, DiskCheckResult::MakeWay),
+            (5, 3, 2, false, DiskCheckResult::Refuse),
+        ] {
+            assert_eq!(evaluate_disks(voters, low, fine, own), expected, "{low} of {voters} low, {fine} fine");
+        }
+    }
+}

@@ -1,0 +1,93 @@
+//! Collects the facts that [`crate::health`] examines.
+//!
+//! The leader's duties poll the other members anyway, so a snapshot only copies what they have left in the term, and sends no request. A
+//! node that does not lead has no term, and knows only its own condition and its tables.
+
+use crate::health::{MemberHealth, OVERDUE_MS, Snapshot};
+use crate::leader::LeaderTerm;
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::state;
+use sched_core::config::Config;
+use sched_core::tables::{Key, scan_waiting_queue};
+use sched_proto::v1::ComparePoint;
+use sched_raft::Member;
+use std::collections::BTreeMap;
+
+/// Returns what this node knows without waiting.
+pub(crate) fn take(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Snapshot {
+    let view = shared.replica.view();
+    let meta = state::read_counters_and_flags(&view).or_stop();
+    let own_hashes = meta.compare.map(|point| ComparePoint { log_index: point.index, hash: point.hash });
+    let mut replica_hashes = BTreeMap::from([(0, own_hashes.into())]);
+    if let Some(term) = term {
+        replica_hashes.extend(term.replicas.lock().iter().map(|(node, replica)| (*node, replica.compare.clone())));
+    }
+    let bootstrap = Some(shared.replica.watch_bootstrap_state().borrow().clone());
+    Snapshot {
+        now: shared.clock.now(),
+        meta,
+        bootstrap,
+        quorum_error: None,
+        is_overdue: false,
+        clocks_disagree: term.is_some_and(LeaderTerm::has_clock_skew),
+        rejects_work: term.is_some_and(LeaderTerm::refuses_work),
+        are_slots_full: term.map(|term| term.registry.capacity()).is_some_and(|(.., free)| free == 0),
+        members: members(shared, term),
+        removed_nodes: shared.replica.restarted_removed_nodes(),
+        replica_hashes,
+        calendar_sources: state::calendar_sources(&view).or_stop(),
+        request_keys: state::request_key_counts(&view).or_stop(),
+        request_keys_max: Config::read(&view).or_stop().request_keys_max(),
+    }
+}
+
+/// Whether a task has been due for too long. The scan is offloaded, because recently deleted entries can make it slow.
+pub(crate) async fn is_overdue(shared: &SharedNodeState) -> bool {
+    let view = shared.replica.view();
+    let (from, to) = Key::waiting_range_until(shared.clock.now().plus_millis(-OVERDUE_MS));
+    offload(move || !scan_waiting_queue(&view, &from, &to, 1).or_stop().is_empty()).await.unwrap_or(true)
+}
+
+/// Returns the members as this node sees them. Before it belongs to a cluster, that is only itself.
+pub(crate) fn members(shared: &SharedNodeState, term: Option<&LeaderTerm>) -> Vec<MemberHealth> {
+    let members = shared.replica.members();
+    if members.is_empty() {
+        return vec![this_node(shared)];
+    }
+    let health = |member: Member| {
+        if member.node == shared.replica.node() {
+            return MemberHealth { member, ..this_node(shared) };
+        }
+        let id = member.node.0;
+        MemberHealth {
+            member,
+            disk_low: term.is_some_and(|term| term.low_disks.lock().contains(&id)),
+            worker_fault: term.and_then(|term| term.faulty_workers.lock().get(&id).cloned()),
+            clock_ahead_ms: term
+                .and_then(|term| Some(term.clocks.lock().iter().find(|skew| skew.node == id)?.ahead_ms)),
+            zone_data: term.and_then(|term| Some(term.members.lock().get(&id)?.zone_data.clone())),
+        }
+    };
+    members.into_iter().map(health).collect()
+}
+
+/// Returns the condition of this node, without its part in the cluster.
+pub(crate) fn this_node(shared: &SharedNodeState) -> MemberHealth {
+    MemberHealth {
+        member: Member {
+            node: shared.replica.node(),
+            name: shared.config.name.clone(),
+            peer_address: shared.config.peer_advertise.clone(),
+            client_address: shared.config.advertise.clone(),
+            voter: false,
+            reachable: Some(true),
+            lag_entries: None,
+            needs_snapshot: false,
+            refuses: None,
+        },
+        disk_low: shared.disk.is_low(),
+        worker_fault: shared.worker_fault(),
+        clock_ahead_ms: None,
+        zone_data: Some(shared.zones.version().to_string()),
+    }
+}

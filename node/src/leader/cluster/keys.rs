@@ -1,0 +1,192 @@
+//! Cluster keys: tells the state which key the cluster has, and encrypts secrets again after a change of the key.
+//!
+//! Both also finish what an earlier leader has begun. The keys themselves are never in the log: members ask the leader for a new one, and a
+//! leader that was elected before it had the newest one asks the members.
+
+use crate::keys::Keys;
+use crate::keys::secrets::{SecretId, decrypt, encrypt, key_for_epoch, newest_key};
+use crate::leader::{LeaderTerm, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::state;
+use sched_core::StorageFault;
+use sched_core::access::{EncryptedValue, Secret};
+use sched_core::command::{AccessChange, Command, CommandWithOrigin};
+use sched_core::tables::{Table, View, decode_record, keys};
+use sched_raft::{ProposeError, enroll};
+use sched_trust::{ClusterKey, TrustAnchor};
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+
+/// How often to check the record of keys. A change of the record triggers a check at once.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Secrets per round. Each has up to 32 KiB.
+const SECRETS_PER_REENCRYPTION_BATCH: usize = 50;
+/// Pause between rounds, because client calls have priority.
+const DELAY_BETWEEN_REENCRYPTION_BATCHES: Duration = Duration::from_millis(20);
+
+/// Keeps the record of keys and the secrets up to date until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let mut changes = term.watchers.access_changes();
+    let mut sealed_for = None;
+    loop {
+        changes.borrow_and_update();
+        fetch_newest_key(&term).await;
+        record_key(&term).await;
+        let epoch = term.key_record().epoch();
+        if sealed_for != Some(epoch) {
+            match reencrypt_secrets(&term).await {
+                Ok(()) => sealed_for = Some(epoch),
+                Err(e) => {
+                    tracing::info!(error = %e, term = term.number, "secrets not encrypted with the newest key, retrying");
+                }
+            }
+        }
+        // The sender lives as long as this node, so the wait cannot fail.
+        let _ = timeout(CHECK_INTERVAL, changes.changed()).await;
+    }
+}
+
+/// Gets the newest cluster key from the other members, if this node does not have it.
+async fn fetch_newest_key(shared: &SharedNodeState) {
+    let trust = shared.key_record();
+    let Some((epoch, newest)) = trust.keys.last_key_value() else {
+        return;
+    };
+    if key_for_epoch(&shared.keys, &trust, *epoch).is_some() {
+        return;
+    }
+    let certificate = shared.keys.certificate();
+    for (address, key) in shared.replica.peers() {
+        // Some members may be off, and others may lack the key, too.
+        let Ok(keys) = enroll(&address, TrustAnchor::Node(key), &certificate, "").await else {
+            continue;
+        };
+        let (owner, epoch, newest) = (shared.keys.clone(), *epoch, *newest);
+        let added = offload(move || add_newest_key(&owner, &keys, epoch, newest)).await;
+        match added {
+            Ok(Ok(true)) => return,
+            Ok(Err(error)) => tracing::error!(%error, "the newest cluster key was not stored"),
+            // `offload` has logged any panic.
+            Ok(Ok(false)) | Err(_) => {}
+        }
+    }
+}
+
+/// Adds the newest key if it is among those of a member. Returns whether it is.
+fn add_newest_key(own: &Keys, keys: &[(u32, String)], epoch: u32, newest: [u8; 16]) -> io::Result<bool> {
+    let mut keys = keys.iter().filter_map(|(_, pem)| ClusterKey::from_pem(pem).ok());
+    match keys.find(|key| key.fingerprint().0 == newest) {
+        Some(key) => own.add(epoch, key).map(|()| true),
+        None => Ok(false),
+    }
+}
+
+/// Records the leader's cluster key if the state does not know it: the first one, or a new one after all copies were lost.
+async fn record_key(term: &LeaderTerm) {
+    let trust = term.key_record();
+    let fingerprint = term.keys.fingerprint();
+    // A node that was off during a rotation has an invalid key until it gets the newest one.
+    if trust.find_epoch(&fingerprint.0).is_some() || trust.invalid.contains(&fingerprint.0) {
+        return;
+    }
+    let change = AccessChange::AddKey { fingerprint: fingerprint.0, alone: false, revoke_tokens: false };
+    match propose_one(term, Command::Access(Box::new(change))).await {
+        Ok(_) => tracing::info!(%fingerprint, term = term.number, "cluster key recorded"),
+        Err(e) => tracing::info!(error = %e, term = term.number, "cluster key not recorded, retrying"),
+    }
+}
+
+/// Encrypts all secrets with the newest cluster key that are still encrypted with another one. Secrets whose key is lost stay as they are.
+///
+/// # Errors
+/// The leader does not have the newest key yet, or a change was not committed.
+pub(crate) async fn reencrypt_secrets(shared: &SharedNodeState) -> Result<(), ProposeError> {
+    let (mut from, _) = keys::Secret::all();
+    loop {
+        let (items, next) = {
+            let view = shared.replica.view();
+            let trust = state::read_cluster_key_record(&view).or_stop();
+            let (epoch, newest) = newest_key(&shared.keys, &trust).map_err(ProposeError::Reject)?;
+            reencrypt_page(&view, &from, |place, secret| {
+                let old = key_for_epoch(&shared.keys, &trust, secret.value.epoch)?;
+                let value = decrypt(&old, place, &secret.value)?;
+                encrypt((epoch, &*newest), place, &value)
+            })
+            .or_stop()
+        };
+        for reply in shared.replica.propose_internal(items).await {
+            match reply {
+                // A secret that was changed or deleted meanwhile is no error.
+                Ok(_) | Err(ProposeError::Reject(_)) => {}
+                Err(e) => return Err(e),
+            }
+        }
+        let Some(next) = next else { return Ok(()) };
+        from = next;
+        tokio::time::sleep(DELAY_BETWEEN_REENCRYPTION_BATCHES).await;
+    }
+}
+
+/// Returns the changes for one page of secrets, and where the next page begins. `seal_anew` returns the new value of a secret.
+fn reencrypt_page(
+    view: &impl View,
+    from: &[u8],
+    seal_anew: impl Fn(SecretId<'_>, &Secret) -> Option<EncryptedValue>,
+) -> Result<(Vec<CommandWithOrigin>, Option<Vec<u8>>), StorageFault> {
+    let newest = state::read_cluster_key_record(view)?.epoch();
+    let (_, to) = keys::Secret::all();
+    let pairs = view.scan(Table::Access, from, &to, SECRETS_PER_REENCRYPTION_BATCH)?;
+    let mut items = Vec::new();
+    for (key, value) in &pairs {
+        let secret: Secret = decode_record(Table::Access, key, value)?;
+        let (namespace, name) = keys::Secret::parts(key)?;
+        let version = secret.version;
+        let place = SecretId { namespace, name, version };
+        if secret.value.epoch != newest
+            && let Some(value) = seal_anew(place, &secret)
+        {
+            items.push(CommandWithOrigin::from_leader(Command::Access(Box::new(AccessChange::SealAgain {
+                namespace: namespace.to_owned(),
+                name: name.to_owned(),
+                version,
+                value,
+            }))));
+        }
+    }
+    let last = pairs.last().filter(|_| pairs.len() == SECRETS_PER_REENCRYPTION_BATCH);
+    Ok((items, last.map(|(key, _)| [key.as_slice(), &[0]].concat())))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::{sealed_value, tables_with_secrets};
+    use sched_core::access::ClusterKeyRecord;
+    use std::collections::BTreeMap;
+
+    #[test]
+    fn only_secrets_of_older_keys_are_encrypted_again() {
+        let trust =
+            ClusterKeyRecord { keys: BTreeMap::from([(0, [0; 16]), (1, [1; 16])]), ..ClusterKeyRecord::default() };
+        let count = SECRETS_PER_REENCRYPTION_BATCH + 10;
+        let tables = tables_with_secrets(&trust, (0..count).map(|n| u32::from(n % 2 == 0)));
+        let (mut from, _) = keys::Secret::all();
+        let mut names = Vec::new();
+        loop {
+            let (items, next) = reencrypt_page(&tables, &from, |_, _| Some(sealed_value(1))).unwrap();
+            names.extend(items.into_iter().map(|item| match item.command {
+                Command::Access(change) => match *change {
+                    AccessChange::SealAgain { name, version: 3, .. } => name,
+                    other => panic!("{other:?}"),
+                },
+                other => panic!("{other:?}"),
+            }));
+            let Some(next) = next else { break };
+            from = next;
+        }
+        let odd = (0..count).filter(|n| n % 2 == 1).map(|n| format!("{n:03}"));
+        assert_eq!(names, odd.collect::<Vec<_>>());
+    }
+}

@@ -1,0 +1,225 @@
+//! Changes of the members that need no operator.
+//!
+//! - A node without data that joins with the name and address of a member replaces it. The old one cannot come back, because another node
+//!   answers at its address. That is a pod whose volume was lost.
+//! - In a [StatefulSet](crate::stateful_set), each pod gets a vote, and members beyond the last pod are removed. Members with other names
+//!   are left alone.
+//!
+//! A change waits while the leader does not reach a majority of the voters after it.
+
+use crate::config::ordinal;
+use crate::leader::LeaderTerm;
+
+use crate::voters::{HAND_OVER_TIMEOUT, VOTERS_MAX, check_can_vote, check_quorum};
+use sched_core::NodeId;
+use sched_raft::Member;
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How often to check whether the members must change.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The next step towards the wanted members.
+#[derive(Clone, PartialEq, Eq, Debug)]
+enum MembershipStep {
+    /// These vote from now on. The other voters are removed.
+    Voters(BTreeSet<NodeId>),
+    /// Removes a learner.
+    Remove(NodeId),
+    /// The leader itself is the last one to leave.
+    HandOver,
+}
+
+/// What a step depends on.
+struct MembershipState<'a> {
+    members: &'a [Member],
+    leader: NodeId,
+    /// Name and size of the StatefulSet, if they are known.
+    set: Option<(&'a str, u64)>,
+    /// Whether an earlier leader has left a change of voters half done.
+    is_joint: bool,
+}
+
+/// Changes the members until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let (replica, mut logged) = (&term.replica, None);
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let mut set = None;
+        if let Some(own) = term.stateful_set.get() {
+            let replicas = own.replicas().await;
+            if let Err(error) = &replicas
+                && logged.as_ref() != Some(error)
+            {
+                tracing::warn!(error, "size of the StatefulSet not read; the members stay as they are");
+            }
+            set = replicas.as_ref().ok().map(|replicas| (own.name.as_str(), *replicas));
+            logged = replicas.err();
+        }
+        let situation = MembershipState {
+            members: &replica.members(),
+            leader: replica.node(),
+            set: set.filter(|(_, replicas)| *replicas > 0),
+            is_joint: replica.is_joint_consensus(),
+        };
+        let Some(step) = situation.plan_next_step() else {
+            continue;
+        };
+        tracing::info!(?step, term = term.number, "changing the membership");
+        let done = match step {
+            MembershipStep::Voters(voters) => replica.replace_voters(voters.into_iter().collect()).await,
+            MembershipStep::Remove(node) => replica.remove(node).await,
+            MembershipStep::HandOver => replica.transfer_leadership(HAND_OVER_TIMEOUT).await,
+        };
+        if let Err(error) = done {
+            tracing::warn!(%error, term = term.number, "membership not changed, retrying");
+        }
+    }
+}
+
+impl MembershipState<'_> {
+    fn plan_next_step(&self) -> Option<MembershipStep> {
+        let voters = self.members.iter().filter(|member| member.voter);
+        let before: BTreeSet<NodeId> = voters.map(|member| member.node).collect();
+        let mut after = before.clone();
+        for old in self.members {
+            if let Some(new) = self.find_replacement(old)
+                && after.remove(&old.node)
+            {
+                after.insert(new.node);
+            }
+        }
+        for member in self.members.iter().filter(|member| member.node != self.leader) {
+            if self.has_pod_in_set(member) == Some(false) {
+                after.remove(&member.node);
+            }
+        }
+        for member in self.members.iter().filter(|member| self.has_pod_in_set(member) == Some(true)) {
+            let is_rival = |other: &Member| other.voter && other.name == member.name;
+            if !self.members.iter().any(is_rival) && is_ready_to_vote(member) && after.len() < VOTERS_MAX {
+                after.insert(member.node);
+            }
+        }
+        if after != before || (self.is_joint && self.set.is_some()) {
+            let has_quorum = check_quorum(self.members, self.leader, &after).is_ok();
+            return has_quorum.then_some(MembershipStep::Voters(after));
+        }
+        let mut leaving = self
+            .members
+            .iter()
+            .filter(|member| self.has_pod_in_set(member) == Some(false) || self.find_replacement(member).is_some());
+        if let Some(learner) = leaving.clone().find(|member| !member.voter) {
+            return Some(MembershipStep::Remove(learner.node));
+        }
+        after.remove(&self.leader);
+        let may_leave = check_quorum(self.members, self.leader, &after).is_ok();
+        (may_leave && leaving.any(|member| member.node == self.leader)).then_some(MembershipStep::HandOver)
+    }
+
+    /// Whether the set has the pod of a member. `None` if the member is none of its pods.
+    fn has_pod_in_set(&self, member: &Member) -> Option<bool> {
+        let (set, replicas) = self.set?;
+        Some(ordinal(set, &member.name)? < replicas)
+    }
+
+    /// Returns the member that has taken the name and address of a lost one.
+    ///
+    /// The lost member is the one whose messages are rejected at that address. Reachability alone can be outdated for a moment.
+    fn find_replacement(&self, old: &Member) -> Option<&Member> {
+        let is_lost = old.reachable == Some(false) && old.refuses.is_some() && !old.name.is_empty();
+        let is_there = |new: &&Member| new.name == old.name && new.peer_address == old.peer_address;
+        let mut there = self.members.iter().filter(is_there);
+        there.find(|new| is_lost && is_ready_to_vote(new))
+    }
+}
+
+/// Whether a member answers, and could vote without delaying the others.
+fn is_ready_to_vote(member: &Member) -> bool {
+    member.refuses.is_none() && member.reachable == Some(true) && check_can_vote(member).is_ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::healthy_voter;
+
+    /// Parses `ID:NAME:FLAGS`. The flags are `v` for a voter, `d` for down, `r` for refusing, and `b` for far behind.
+    fn member(text: &str) -> Member {
+        let [node, name, flags] = text.split(':').collect::<Vec<_>>()[..] else {
+            panic!("{text}");
+        };
+        Member {
+            voter: flags.contains('v'),
+            reachable: Some(!flags.contains('d')),
+            lag_entries: Some(if flags.contains('b') { 1_000_000 } else { 0 }),
+            refuses: flags.contains('r').then(|| "another node answers".to_owned()),
+            ..healthy_voter(node.parse().unwrap(), name)
+        }
+    }
+
+    /// Returns the step of leader 1.
+    fn plan(members: &str, replicas: Option<u64>, is_joint: bool) -> Option<MembershipStep> {
+        let situation = MembershipState {
+            members: &members.split(' ').map(member).collect::<Vec<_>>(),
+            leader: NodeId(1),
+            set: replicas.map(|replicas| ("s", replicas)),
+            is_joint,
+        };
+        situation.plan_next_step()
+    }
+
+    fn voters(nodes: &[u64]) -> Option<MembershipStep> {
+        Some(MembershipStep::Voters(nodes.iter().copied().map(NodeId).collect()))
+    }
+
+    #[test]
+    fn lost_node_is_replaced_only_by_one_with_same_name_and_address() {
+        for (members, expected) in [
+            ("1:a:v 2:b:vdr 3:c:v", None),
+            ("1:a:v 2:b:vdr 3:c:v 4:d:", None),
+            ("1:a:v 2:b:vdr 3:c:v 4:b:b", None),
+            ("1:a:v 2:b:vdr 3:c:v 4:b:", voters(&[1, 3, 4])),
+            ("1:a:v 2:b:dr 3:c:v 4:b:", Some(MembershipStep::Remove(NodeId(2)))),
+            ("1:a:v 2:b:vd 3:c:v 4:b:", None),
+            // The old one has just died, and the new one has not answered yet.
+            ("1:a:v 2:b:v 4:b:d", None),
+            ("1:a:v 2:b:vr 4:b:d", None),
+        ] {
+            assert_eq!(plan(members, None, false), expected, "{members}");
+        }
+    }
+
+    #[test]
+    fn membership_follows_the_stateful_set_size() {
+        for (members, replicas, expected) in [
+            ("1:s-0:v 2:s-1:v 3:s-2:v", 3, None),
+            ("1:s-0:v 2:s-1:v 3:s-2:v", 5, None),
+            ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3: 5:s-4:", 5, voters(&[1, 2, 3, 4, 5])),
+            ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:b 5:s-4:d", 5, None),
+            ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-4:vd", 3, voters(&[1, 2, 3])),
+            ("1:s-0:v 2:s-1:v 3:s-2:v", 1, voters(&[1])),
+            ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:", 3, Some(MembershipStep::Remove(NodeId(4)))),
+            // The leader leaves last, so that its successor is one that stays.
+            ("1:s-4:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-0:v", 3, voters(&[1, 2, 3, 5])),
+            ("1:s-4:v 2:s-1:v 3:s-2:v 5:s-0:v", 3, Some(MembershipStep::HandOver)),
+            // The remaining pods would have no quorum.
+            ("1:s-0:v 2:s-1:vd 3:s-2:vd 4:s-3:v 5:s-4:v", 3, None),
+            ("1:s-1:v 2:s-0:vd", 1, None),
+            // A pod has one vote, also before its lost node has refused a message.
+            ("1:s-0:v 2:s-1:vd 3:s-2:v 4:s-1:", 3, None),
+            ("1:s-0:v 2:s-1:vdr 3:s-2:v 4:s-1:", 3, voters(&[1, 3, 4])),
+            ("1:s-0:v 2:outside:v 3:elsewhere:", 1, None),
+            ("1:s-0:v 2:s-1:v 3:s-2:v 4:s-3:v 5:s-4:v 6:s-5:", 6, None),
+        ] {
+            assert_eq!(plan(members, Some(replicas), false), expected, "{members} of {replicas}");
+        }
+    }
+
+    #[test]
+    fn interrupted_joint_consensus_change_is_completed() {
+        assert_eq!(plan("1:s-0:v 2:s-1:v 3:s-2:v", Some(3), true), voters(&[1, 2, 3]));
+        assert_eq!(plan("1:a:v 2:b:vdr 3:c:v 4:b:v", None, true), voters(&[1, 3, 4]));
+    }
+}

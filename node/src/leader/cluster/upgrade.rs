@@ -1,0 +1,92 @@
+//! Raises the feature level of the cluster when all members support the next one: at an operator's word, or after a day. In that time,
+//! every member can go back to the release before.
+
+use crate::leader::{LeaderTerm, propose_one};
+use sched_core::Timestamp;
+use sched_core::command::Command;
+use sched_core::limits::UPGRADE_AFTER_MS;
+use sched_core::tables::SchedulerMetadata;
+use sched_core::tables::level::SUPPORTED_FEATURE_LEVEL_MAX;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+/// How often to check which feature level the members support.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+
+/// Raises the level until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    loop {
+        sleep(CHECK_INTERVAL).await;
+        let Ok(supported) = highest_common_feature_level(&term) else {
+            continue;
+        };
+        let meta = term.metadata();
+        let Some(command) = plan_feature_level_upgrade(&meta, supported, term.clock.now()) else {
+            continue;
+        };
+        tracing::info!(level = meta.level, supported, term = term.number, "changing the feature level");
+        if let Err(e) = propose_one(&term, command).await {
+            tracing::info!(error = %e, term = term.number, "feature level not changed, retrying");
+        }
+    }
+}
+
+/// Returns the highest level that all members support.
+///
+/// # Errors
+/// The members that have not said which one they support.
+pub(crate) fn highest_common_feature_level(term: &LeaderTerm) -> Result<u32, Vec<String>> {
+    let (replicas, this) = (term.replicas.lock(), term.replica.node());
+    let (mut lowest, mut silent) = (SUPPORTED_FEATURE_LEVEL_MAX, Vec::new());
+    for member in term.replica.members().into_iter().filter(|member| member.node != this) {
+        match replicas.get(&member.node.0) {
+            Some(replica) if member.reachable == Some(true) => lowest = lowest.min(replica.supported_level),
+            _ => silent.push(format!("{} ({})", member.name, member.node)),
+        }
+    }
+    if silent.is_empty() { Ok(lowest) } else { Err(silent) }
+}
+
+fn plan_feature_level_upgrade(meta: &SchedulerMetadata, supported: u32, now: Timestamp) -> Option<Command> {
+    let planned = meta.next_level.filter(|(level, _)| *level == supported);
+    let is_due = planned.is_some_and(|(_, since)| now.millis_since(since) >= UPGRADE_AFTER_MS);
+    // A new cluster has nothing that an older release would have to read.
+    let is_new = meta.level == 0;
+    if supported > meta.level && (is_new || is_due) {
+        return Some(Command::Upgrade { level: supported, now: true });
+    }
+    let is_known = planned.is_some() || (meta.next_level.is_none() && supported <= meta.level);
+    let level = supported.max(meta.level);
+    (!is_known).then_some(Command::Upgrade { level, now: false })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn feature_level_rises_a_day_after_all_members_support_it() {
+        let day = Timestamp::from_millis(UPGRADE_AFTER_MS);
+        let meta = |level, next_level| SchedulerMetadata { level, next_level, ..SchedulerMetadata::default() };
+        let soon = Some((2, Timestamp::from_millis(1)));
+        let since = Some((2, Timestamp::EPOCH));
+        for (meta, supported, expected) in [
+            (meta(0, None), 1, Some((1, true))),
+            (meta(1, None), 1, None),
+            (meta(1, None), 2, Some((2, false))),
+            (meta(1, soon), 2, None),
+            (meta(1, since), 2, Some((2, true))),
+            // A member went back to the old release.
+            (meta(1, since), 1, Some((1, false))),
+            // This leader has an older release than the cluster once had.
+            (meta(2, None), 1, None),
+        ] {
+            let found = plan_feature_level_upgrade(&meta, supported, day).map(|command| match command {
+                Command::Upgrade { level, now } => (level, now),
+                other => panic!("{other:?}"),
+            });
+            assert_eq!(found, expected, "{meta:?} {supported}");
+        }
+    }
+}

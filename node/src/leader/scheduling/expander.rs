@@ -1,0 +1,78 @@
+//! The expander selects the workers of each ready parent run, and proposes its children ([`sched_core::run::children`]). It also forgets workers
+//! that have been absent for long.
+
+use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::state;
+use futures::future::join_all;
+use sched_core::command::Command;
+use sched_core::limits::ABSENT_WORKER_AGE_MS_MAX;
+use sched_core::run::PARENT_CLASS;
+use sched_core::tables::{Key, Table, View};
+use sched_core::workers::fleet::{absent_workers, select_workers};
+use sched_core::{StorageFault, Timestamp};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep, timeout_at};
+
+/// Parents per round. Each can get a thousand children.
+const PARENTS_PER_ROUND_MAX: usize = 8;
+/// Interval at which absent workers are checked for their age.
+const FORGET_INTERVAL: Duration = Duration::from_secs(3600);
+
+/// Expands ready parents until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let mut forget_at = Instant::now();
+    loop {
+        if forget_at <= Instant::now() {
+            forget_at = Instant::now() + FORGET_INTERVAL;
+            let (view, now) = (term.replica.view(), term.clock.now());
+            let planned = offload(move || plan_forgetting(&view, now)).await;
+            propose_all(&term, planned.map(StopOnFault::or_stop).unwrap_or_default()).await;
+        }
+        let view = term.replica.view();
+        let planned = offload(move || plan_expansions(&view)).await;
+        let commands = planned.map(StopOnFault::or_stop).unwrap_or_default();
+        if commands.is_empty() {
+            // Either outcome begins the next round.
+            let _ = timeout_at(forget_at, term.expand.notified()).await;
+        } else if !propose_all(&term, commands).await {
+            sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Returns whether all commands were accepted.
+async fn propose_all(shared: &SharedNodeState, commands: Vec<Command>) -> bool {
+    let results = join_all(commands.into_iter().map(|command| propose_one(shared, command))).await;
+    let error = results.into_iter().find_map(Result::err);
+    error.inspect(|e| tracing::info!(error = %e, "command of the expander not applied")).is_none()
+}
+
+fn plan_expansions(view: &impl View) -> Result<Vec<Command>, StorageFault> {
+    if state::read_counters_and_flags(view)?.shutdown.is_some() {
+        return Ok(Vec::new());
+    }
+    let (from, to) = Key::ready_runs_range_for_requirements(PARENT_CLASS);
+    let mut commands = Vec::new();
+    for (key, _) in view.scan(Table::Ready, &from, &to, PARENTS_PER_ROUND_MAX)? {
+        let run = state::decode_run_id(&key)?;
+        let parent = state::read_run(view, run)?;
+        let parent = parent.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no record")))?;
+        let status = state::read_task_status(view, run.task)?;
+        let status = status.ok_or_else(|| StorageFault::Inconsistent(format!("ready run {run} has no task")))?;
+        commands.push(Command::Expand { run, generation: status.generation, workers: select_workers(view, &parent)? });
+    }
+    Ok(commands)
+}
+
+fn plan_forgetting(view: &impl View, now: Timestamp) -> Result<Vec<Command>, StorageFault> {
+    // The backup may be older than the limit, and its workers have had no chance to return.
+    if state::read_counters_and_flags(view)?.restored_from.is_some() {
+        return Ok(Vec::new());
+    }
+    let mut absent = absent_workers(view)?;
+    absent.retain(|absent| now.millis_since(absent.since) >= ABSENT_WORKER_AGE_MS_MAX);
+    let names = absent.into_iter().map(|absent| absent.session.worker);
+    Ok(names.map(|worker| Command::ForgetWorker { worker }).collect())
+}

@@ -1,0 +1,248 @@
+//! Recomputes run times after a change of time zone data, or of calendars that move occurrences.
+//!
+//! Each leader records its zone data version in the state. A leader with newer data checks all tasks once. A leader with older data only
+//! records its version, so that the next leader with newer data checks again.
+
+use crate::leader::{LeaderTerm, propose_one, propose_until_complete};
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::{StopOnFault, offload};
+use crate::state::{self, END_KEY};
+use crate::zones::SystemZones;
+use sched_core::StorageFault;
+use sched_core::command::Command;
+use sched_core::ids::{RunId, TaskId, TaskRef};
+use sched_core::limits::ITEMS_PER_COMMAND_MAX;
+use sched_core::plan::{next_run_after_clock_reset, recompute_next_run};
+use sched_core::schedule::{ClosedTimePolicy, Occurrences, Schedule};
+use sched_core::tables::{
+    Table, View, WaitingEntry, decode_trailing_task_id, decode_waiting_queue_key, keys, scan_waiting_queue,
+};
+use sched_core::task::{NextRun, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
+use std::sync::Arc;
+use std::time::Duration;
+
+/// Interval between checks. An update of zone data concerns clocks weeks ahead.
+const CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Checks between reads of the system's zone data version.
+const CHECKS_PER_ZONE_DATA_REFRESH: u32 = 12;
+/// Tasks per round.
+const TASKS_PER_RECOMPUTE_BATCH: usize = ITEMS_PER_COMMAND_MAX;
+/// Pause between rounds, because client calls have priority.
+const DELAY_BETWEEN_RECOMPUTE_BATCHES: Duration = Duration::from_millis(20);
+
+/// Checks for changes until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let mut calendars = None;
+    for look in 0u32.. {
+        let meta = term.metadata();
+        let own = if look % CHECKS_PER_ZONE_DATA_REFRESH == 0 { term.zones.refresh() } else { term.zones.version() };
+        if own.version != meta.zone_data {
+            if meta.zone_data.is_empty() {
+                // A new cluster, without tasks yet; or its time was set back.
+                recompute_run_times(&term, TaskSelection::All).await;
+                release_runs_delayed_by_clock_reset(&term).await;
+            } else if own.version > meta.zone_data {
+                tracing::info!(from = meta.zone_data, to = own.version, "newer time zone data, recomputing run times");
+                recompute_run_times(&term, TaskSelection::Zoned).await;
+            }
+            let command = Command::SetZoneData { version: own.version };
+            if let Err(e) = propose_one(&term, command).await {
+                tracing::info!(error = %e, term = term.number, "time zone data version not recorded, retrying");
+            }
+        }
+        // This also runs at the first check of a term, because the previous leader may not have finished recomputing.
+        if calendars.replace(meta.calendar_generation) != Some(meta.calendar_generation) {
+            recompute_run_times(&term, TaskSelection::Moving).await;
+        }
+        tokio::time::sleep(CHECK_INTERVAL).await;
+    }
+}
+
+/// Which tasks to check.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum TaskSelection {
+    /// All of them, after the cluster's time was set back.
+    All,
+    /// Tasks with a time zone.
+    Zoned,
+    /// Tasks whose occurrences move when a calendar closes their time.
+    Moving,
+}
+
+async fn recompute_run_times(term: &LeaderTerm, which: TaskSelection) {
+    let mut from = Vec::new();
+    loop {
+        let (view, zones) = (term.replica.view(), term.zones.clone());
+        let Ok(page) = offload(move || recompute_page(&view, &zones, which, &from)).await else {
+            return;
+        };
+        let (changes, last) = page.or_stop();
+        for RunTimeChange { id, task, status, next } in changes {
+            let name = task.spec.name.clone().unwrap_or_default();
+            let command = Command::Update {
+                task: TaskRef::Id(id),
+                generation: status.generation,
+                spec: Box::new(task.spec),
+                policy: Box::new(status.policy.clone()),
+                next: Some(next),
+                due: None,
+            };
+            match propose_until_complete(term, command).await {
+                Ok(()) => {
+                    tracing::info!(task = %id, name, from = ?status.next, to = ?next, "next run time moved")
+                }
+                // The task has changed, and its run time with it.
+                Err(e) => tracing::info!(task = %id, error = %e, term = term.number, "next run time not moved"),
+            }
+        }
+        let Some(last) = last else { return };
+        from = last;
+        tokio::time::sleep(DELAY_BETWEEN_RECOMPUTE_BATCHES).await;
+    }
+}
+
+/// Ends the delays that began before the clock was set back, and would therefore last too long.
+async fn release_runs_delayed_by_clock_reset(term: &LeaderTerm) {
+    let mut from = Vec::new();
+    loop {
+        let view = term.replica.view();
+        let Ok(page) = offload(move || find_runs_delayed_by_reset(&view, &from)).await else {
+            return;
+        };
+        let (runs, last) = page.or_stop();
+        if !runs.is_empty()
+            && let Err(e) = propose_until_complete(term, Command::Due { runs }).await
+        {
+            tracing::info!(error = %e, term = term.number, "delays were not ended after the clock was set back");
+        }
+        let Some(last) = last else { return };
+        from = last;
+        tokio::time::sleep(DELAY_BETWEEN_RECOMPUTE_BATCHES).await;
+    }
+}
+
+/// Finds delayed runs whose last attempt ended in the future; returns where to go on, if there is more.
+fn find_runs_delayed_by_reset(view: &impl View, from: &[u8]) -> Result<(Vec<RunId>, Option<Vec<u8>>), StorageFault> {
+    let now = state::read_counters_and_flags(view)?.now;
+    let keys = scan_waiting_queue(view, from, &END_KEY, TASKS_PER_RECOMPUTE_BATCH)?;
+    let mut runs = Vec::new();
+    for (key, _) in &keys {
+        if let Some((_, WaitingEntry::Run(id))) = decode_waiting_queue_key(key)
+            && state::read_run(view, id)?.is_some_and(|run| run.is_delayed_before_clock_reset(now))
+        {
+            runs.push(id);
+        }
+    }
+    Ok((runs, next_page_key(&keys)))
+}
+
+/// Returns the key behind a full page.
+fn next_page_key(keys: &[(Vec<u8>, Vec<u8>)]) -> Option<Vec<u8>> {
+    let last = keys.last().filter(|_| keys.len() == TASKS_PER_RECOMPUTE_BATCH)?;
+    Some([last.0.as_slice(), &[0]].concat())
+}
+
+/// A task with its new run time.
+struct RunTimeChange {
+    id: TaskId,
+    task: Task,
+    status: TaskStatus,
+    next: NextRun,
+}
+
+/// Checks one page of tasks. Returns the changes, and where to continue if there are more tasks.
+fn recompute_page(
+    view: &impl View,
+    zones: &SystemZones,
+    which: TaskSelection,
+    from: &[u8],
+) -> Result<(Vec<RunTimeChange>, Option<Vec<u8>>), StorageFault> {
+    let (table, (first, end)) = match which {
+        TaskSelection::All | TaskSelection::Zoned => (Table::Status, (Vec::new(), END_KEY.to_vec())),
+        TaskSelection::Moving => (Table::Calendars, keys::CalendarUse::all()),
+    };
+    let from = if from.is_empty() { &first } else { from };
+    let keys = view.scan(table, from, &end, TASKS_PER_RECOMPUTE_BATCH)?;
+    let now = state::read_counters_and_flags(view)?.now;
+    let mut calendars = CalendarCache::default();
+    let mut changes = Vec::new();
+    for (key, _) in &keys {
+        let id = match which {
+            TaskSelection::All | TaskSelection::Zoned => keys::Task::decode(key),
+            TaskSelection::Moving => decode_trailing_task_id(key),
+        };
+        let id = id.ok_or_else(|| StorageFault::Inconsistent("key of a task".into()))?;
+        let Some(status) = state::read_task_status(view, id)? else {
+            continue;
+        };
+        let is_one_shot = status.kind != ScheduleKind::Periodic;
+        let concerned = which != TaskSelection::Moving || status.bounds.on_closed != ClosedTimePolicy::Skip;
+        if !concerned || is_one_shot && which != TaskSelection::All || status.state.is_ended() {
+            continue;
+        }
+        let Some(task) = state::task(view, id)? else { continue };
+        if which == TaskSelection::Zoned && task.spec.time_zone().is_none_or(|zone| zone == "UTC") {
+            continue;
+        }
+        if is_one_shot {
+            // A delay counts from the time of the submission, which was too late.
+            if let (Schedule::In { delay_ms }, NextRun::At(_)) = (&task.spec.schedule, status.next)
+                && task.created_at > now
+            {
+                let next = NextRun::At(now.plus_millis(i64::try_from(*delay_ms).unwrap_or(i64::MAX)));
+                changes.push(RunTimeChange { id, task, status, next });
+            }
+            continue;
+        }
+        let closed = calendars.for_task(view, zones, &status)?;
+        let next = catch_panic(|| {
+            let recurrence = compile_schedule(&task.spec, zones).ok()?;
+            let occurrences = Occurrences::new(&recurrence, &closed);
+            if which == TaskSelection::All {
+                next_run_after_clock_reset(&status, &occurrences, now)
+            } else {
+                recompute_next_run(&status, &occurrences)
+            }
+        });
+        if let Some(next) = next.flatten() {
+            changes.push(RunTimeChange { id, task, status, next });
+        }
+    }
+    Ok((changes, next_page_key(&keys)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::testing::submit_command;
+    use sched_core::command::CommandWithOrigin;
+    use sched_core::schedule::DstPolicy;
+    use sched_core::tables::MemTables;
+    use sched_core::task::{EncodedAction, TaskSpec};
+
+    fn at(text: &str) -> NextRun {
+        NextRun::At(text.parse().unwrap())
+    }
+
+    /// Vancouver stays on summer time since 2026. A cluster that began with older data has 09:00 as 17:00 UTC.
+    #[test]
+    fn newer_zone_data_moves_the_next_run_of_affected_tasks() {
+        let daily =
+            |zone: &str| Schedule::Cron { expr: "0 9 * * *".into(), zone: zone.into(), dst: DstPolicy::default() };
+        let tasks = [
+            ("America/Vancouver", at("2026-12-25T17:00:00Z")),
+            ("Europe/Zurich", at("2026-12-25T08:00:00Z")),
+            ("UTC", at("2026-12-25T09:00:00Z")),
+        ];
+        let submit = |(zone, first): &(&str, NextRun)| {
+            let spec = TaskSpec::new(daily(zone), EncodedAction::default());
+            CommandWithOrigin::from_leader(submit_command(spec, Default::default(), *first))
+        };
+        let mut tables = MemTables::new();
+        let now = "2026-12-24T20:00:00Z".parse().unwrap();
+        tables.apply(1, now, tasks.iter().map(submit).collect()).unwrap();
+        let (changes, more) = recompute_page(&tables, &SystemZones::open(), TaskSelection::Zoned, &[]).unwrap();
+        let moved: Vec<_> = changes.iter().map(|change| (change.id, change.next)).collect();
+        assert_eq!((moved, more), (vec![(TaskId(1), at("2026-12-25T16:00:00Z"))], None));
+    }
+}

@@ -1,0 +1,93 @@
+//! The releaser pairs runs with the occurrences that they need, and proposes their release ([`sched_core::dependencies::needs`]).
+//!
+//! It does not poll. Each effect names a range of the index of unmet needs, and a new leader reads all of it once.
+
+use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::{StopOnFault, offload};
+use crate::state;
+use futures::future::join_all;
+use parking_lot::Mutex;
+use sched_core::command::Command;
+use sched_core::dependencies::needs::{PairingInputs, plan_release};
+use sched_core::schedule::Zones;
+use sched_core::tables::{Key, KeyRange, Table, View};
+use sched_core::task::TaskStatus;
+use sched_core::{StorageFault, TaskId, Timestamp};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use tokio::sync::Notify;
+
+/// Ranges per round, and entries of each. A run costs some hundred searches, and its release copies up to 64 KiB.
+const RANGES_PER_ROUND_MAX: usize = 16;
+const ENTRIES_PER_RANGE_MAX: usize = 32;
+
+/// Wakes the releaser for ranges of the index.
+#[derive(Default)]
+pub(crate) struct ReleaserWaker {
+    notify: Notify,
+    ranges: Mutex<BTreeSet<KeyRange>>,
+}
+
+impl ReleaserWaker {
+    /// Makes the releaser read the runs that need an occurrence, any occurrence of a task, or anything.
+    pub(crate) fn request_scan(&self, task: Option<TaskId>, at: Option<Timestamp>) {
+        self.add_ranges(vec![Key::needs_range(task, at)]);
+    }
+
+    fn add_ranges(&self, ranges: Vec<KeyRange>) {
+        self.ranges.lock().extend(ranges);
+        self.notify.notify_one();
+    }
+}
+
+/// Releases runs until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let wake = &term.releaser;
+    wake.request_scan(None, None);
+    loop {
+        wake.notify.notified().await;
+        // Take these before the view: a later wake-up is handled in the next pass.
+        let taken = std::mem::take(&mut *wake.ranges.lock());
+        for ranges in Vec::from_iter(taken).chunks(RANGES_PER_ROUND_MAX) {
+            let (view, zones, wanted) = (term.replica.view(), term.zones.clone(), ranges.to_vec());
+            let planned = offload(move || plan_round(&view, &*zones, wanted)).await;
+            if let Ok((commands, rest)) = planned.map(StopOnFault::or_stop) {
+                let results = join_all(commands.into_iter().map(|command| propose_one(&term, command))).await;
+                let Some(error) = results.into_iter().find_map(Result::err) else {
+                    wake.add_ranges(rest);
+                    continue;
+                };
+                tracing::info!(%error, "release not applied, retrying");
+            }
+            wake.add_ranges(ranges.to_vec());
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+}
+
+/// Returns the commands for the first entries of each range, and the ranges that are left.
+fn plan_round(
+    view: &impl View,
+    zones: &dyn Zones,
+    ranges: Vec<KeyRange>,
+) -> Result<(Vec<Command>, Vec<KeyRange>), StorageFault> {
+    let (mut runs, mut rest) = (BTreeSet::new(), Vec::new());
+    for (from, to) in ranges {
+        let mut page = view.scan(Table::Groups, &from, &to, ENTRIES_PER_RANGE_MAX + 1)?;
+        if page.len() > ENTRIES_PER_RANGE_MAX {
+            rest.extend(page.pop().map(|(next, _)| (next, to)));
+        }
+        for (key, _) in page {
+            runs.insert(state::decode_run_id(&key)?);
+        }
+    }
+    let mut cache = CalendarCache::default();
+    let mut calendars = |task: &TaskStatus| cache.for_task(view, zones, task);
+    let mut inputs = PairingInputs { zones, calendars: &mut calendars };
+    let mut commands = Vec::new();
+    for run in runs {
+        commands.extend(plan_release(view, &mut inputs, run)?);
+    }
+    Ok((commands, rest))
+}

@@ -1,0 +1,88 @@
+//! Releases the spool: moves operations accepted during a shutdown to the waiting queue, oldest first, with new run times.
+
+use super::ticker::retry_search_later;
+use crate::leader::{LeaderTerm, RETRY_DELAY, propose_one};
+use crate::schedules::calendars::CalendarCache;
+use crate::shared::{StopOnFault, offload};
+use crate::state;
+use crate::zones::SystemZones;
+use sched_core::command::{Command, SpoolAction, SpoolReleaseItem};
+use sched_core::ids::TaskId;
+use sched_core::plan::run_time_on_resume;
+use sched_core::schedule::Occurrences;
+use sched_core::tables::View;
+use sched_core::task::{NextRun, catch_panic, compile_schedule};
+use sched_core::{StorageFault, Timestamp};
+use std::sync::Arc;
+
+/// Operations per step. Each may need a search for the next run time.
+const OPERATIONS_PER_STEP: u64 = 128;
+
+/// Releases the spool whenever it is not empty, until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let mut confirmed = term.clock.watch_confirmed();
+    loop {
+        // Wait for a confirmed clock: a run time computed from a wrong clock would stay wrong under the next leader. The clock outlives
+        // this duty, so the wait cannot fail.
+        let _ = confirmed.wait_for(|yes| *yes).await;
+        let (view, zones, now) = (term.replica.view(), term.zones.clone(), term.clock.now());
+        let items =
+            offload(move || plan_spool_release(&view, &zones, now)).await.map(StopOnFault::or_stop).unwrap_or_default();
+        if items.is_empty() {
+            term.drain.notified().await;
+            continue;
+        }
+        let count = items.len();
+        match propose_one(&term, Command::Drain { items }).await {
+            Ok(_) => tracing::debug!(count, term = term.number, "spool released"),
+            Err(e) => {
+                tracing::info!(error = %e, term = term.number, "spool not released, retrying");
+                tokio::time::sleep(RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+fn plan_spool_release(
+    view: &impl View,
+    zones: &SystemZones,
+    now: Timestamp,
+) -> Result<Vec<SpoolReleaseItem>, StorageFault> {
+    let meta = state::read_counters_and_flags(view)?;
+    if meta.shutdown.is_some() {
+        return Ok(Vec::new());
+    }
+    let (mut items, mut calendars) = (Vec::new(), CalendarCache::default());
+    for seq in meta.spool_head..meta.spool_tail.min(meta.spool_head + OPERATIONS_PER_STEP) {
+        let (generation, next) = match state::spool_op(view, seq)?.map(|op| op.action) {
+            Some(SpoolAction::Enqueue(task)) => compute_run_time(view, zones, &mut calendars, task, now)?,
+            Some(SpoolAction::Dequeue { .. } | SpoolAction::Trigger { .. }) => (0, NextRun::Never),
+            None => break,
+        };
+        items.push(SpoolReleaseItem { seq, generation, next });
+    }
+    Ok(items)
+}
+
+/// Returns a task's generation, and its run time.
+fn compute_run_time(
+    view: &impl View,
+    zones: &SystemZones,
+    calendars: &mut CalendarCache,
+    id: TaskId,
+    now: Timestamp,
+) -> Result<(u64, NextRun), StorageFault> {
+    // An earlier operation in the spool may have deleted the task; `apply` reports that.
+    let Some((task, status)) = state::task(view, id)?.zip(state::read_task_status(view, id)?) else {
+        return Ok((0, NextRun::Never));
+    };
+    let compiled = compile_schedule(&task.spec, zones);
+    if let Err(e) = &compiled {
+        tracing::error!(task = %id, error = %e, "schedule does not compile, will retry later");
+    }
+    let calendars = calendars.for_task(view, zones, &status)?;
+    let next = compiled
+        .ok()
+        .and_then(|compiled| catch_panic(|| run_time_on_resume(&Occurrences::new(&compiled, &calendars), now)));
+    Ok((status.generation, next.unwrap_or_else(|| retry_search_later(now, now))))
+}

@@ -1,0 +1,596 @@
+//! The ticker fires due tasks. It sleeps until the next due time, reads the due entries from the waiting queue, and proposes them in
+//! bounded rounds.
+//!
+//! It does not poll. The waiting queue has a part for each priority, and a round takes the highest first. Each part is read from a
+//! remembered position, its head, because below it are only deleted entries that the database has not compacted yet. When an entry is added
+//! below a head, an effect says so. During a backlog, namespaces take [`turns`].
+
+mod turns;
+
+use crate::clock::Clock;
+use crate::counters::Counters;
+use crate::leader::{BATCH_INTERVAL, LeaderTerm, RETRY_DELAY};
+use crate::schedules::calendars::CalendarCache;
+use crate::schedules::recurrences::{RecurrenceCache, SEARCH_RETRY_DELAY_MS};
+use crate::shared::{SharedNodeState, StopOnFault, offload};
+use crate::state;
+use crate::zones::SystemZones;
+use parking_lot::Mutex;
+use sched_core::command::{AssignItem, Command, CommandWithOrigin, FireItem, Reply};
+use sched_core::history::ledger::MissedRange;
+use sched_core::ids::{RunId, TaskId, TaskRef};
+use sched_core::limits::{ITEMS_PER_COMMAND_MAX, MISSED_THRESHOLD_MS};
+use sched_core::plan::{
+    WorkerRequirements, decision_time, decision_time_without_grace, missed_during_pause, next_run, plan_fire,
+    plan_single_occurrence, run_time_on_resume,
+};
+use sched_core::schedule::{DECISION_STEPS_MAX, Occurrences, Recurrence};
+use sched_core::tables::{Table, View, WaitingEntry, decode_waiting_queue_key, keys};
+use sched_core::task::{NextRun, OverlapPolicy, ScheduleKind, Task, TaskStatus, catch_panic, compile_schedule};
+use sched_core::{Rejection, StorageFault, Timestamp};
+use sched_raft::ProposeError;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep_until};
+use turns::{TURN_INTERVAL, Turns};
+
+/// Entries in the first read of a part. Most rounds are small; further reads grow.
+const FIRST_PAGE_ENTRIES: usize = 16;
+/// Search steps per round. When they are used up, the round is proposed before the search goes on.
+const SEARCH_STEPS_PER_BATCH_MAX: u64 = 4 * DECISION_STEPS_MAX as u64;
+/// Longest sleep before the clock is read again. Timers stand still while a machine is suspended, but leader time goes on.
+const SLEEP_MAX: Duration = Duration::from_secs(5);
+
+/// Longest pause of a burst for the workers to take the runs of its last round.
+const WORKER_CATCH_UP_WAIT_MAX: Duration = Duration::from_millis(150);
+/// How often to check whether the workers have caught up.
+const WORKER_CATCH_UP_POLL_INTERVAL: Duration = Duration::from_millis(3);
+
+/// For each priority, a lower bound on the due times in the waiting queue: its head.
+type EarliestDueByPriority = BTreeMap<i8, Timestamp>;
+
+/// Returns the highest priority that may have a due entry.
+fn highest_due_priority(heads: &EarliestDueByPriority, now: Timestamp) -> Option<i8> {
+    heads.iter().rfind(|(_, head)| **head <= now).map(|(priority, _)| *priority)
+}
+
+/// Wakes the ticker for a due time.
+#[derive(Default)]
+pub(crate) struct TickerWaker {
+    notify: Notify,
+    heads: Mutex<EarliestDueByPriority>,
+}
+
+impl TickerWaker {
+    /// Notes an entry that is due at `at`. Wakes the ticker if it is the first of its part.
+    pub(crate) fn notify_due(&self, priority: i8, at: Timestamp) {
+        let mut heads = self.heads.lock();
+        if heads.get(&priority).is_none_or(|head| at < *head) {
+            heads.insert(priority, at);
+            self.notify.notify_one();
+        }
+    }
+
+    /// Makes the ticker read all parts from their beginnings.
+    pub(crate) fn request_full_scan(&self) {
+        self.merge_earliest_due_times((i8::MIN..=i8::MAX).map(|priority| (priority, Timestamp::MIN)).collect());
+        self.notify.notify_one();
+    }
+
+    /// Notes heads without waking the ticker.
+    fn merge_earliest_due_times(&self, noted: EarliestDueByPriority) {
+        let mut heads = self.heads.lock();
+        for (priority, at) in noted {
+            heads.entry(priority).and_modify(|head| *head = at.min(*head)).or_insert(at);
+        }
+    }
+
+    /// Removes the heads that are due. The ticker puts them back after its round.
+    fn take_due_priorities(&self, now: Timestamp) -> EarliestDueByPriority {
+        self.heads.lock().extract_if(.., |_, head| *head <= now).collect()
+    }
+}
+
+/// The due entries that a round takes.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Selection {
+    /// The first ones by priority and time.
+    Front,
+    /// Entries of the namespaces that wait behind the front.
+    OtherNamespaces,
+}
+
+/// Due entries of one round.
+#[derive(Default)]
+struct DueBatch {
+    fires: Vec<FireItem>,
+    /// Runs that the fires create and that can start immediately.
+    first_runs: Vec<(RunId, WorkerRequirements)>,
+    dues: Vec<RunId>,
+    /// Ends of pauses, and repeated searches.
+    others: Vec<Command>,
+    /// More entries are due than fit into the round.
+    full: bool,
+    /// A task was decided as of an earlier time, so its next occurrence may be due already.
+    behind: bool,
+    /// The state has a burst, which this round continues or ends.
+    in_burst: bool,
+    /// Ready runs before the round.
+    ready: u64,
+    /// The heads of the parts once the whole round has taken effect.
+    heads: EarliestDueByPriority,
+    /// The scheduler is shut down, or clock differences forbid firing.
+    shut_down: bool,
+    gave_up: u64,
+    /// Search steps used.
+    steps: u64,
+}
+
+impl DueBatch {
+    fn is_empty(&self) -> bool {
+        self.fires.is_empty() && self.dues.is_empty() && self.others.is_empty()
+    }
+
+    /// Returns the command that records whether more is due.
+    fn backlog_status_command(&self) -> Option<Command> {
+        let has_more = self.full || self.behind;
+        (has_more || self.in_burst).then_some(Command::Burst { has_more })
+    }
+
+    fn len(&self) -> usize {
+        self.fires.len() + self.dues.len() + self.others.len()
+    }
+
+    fn has_space(&self) -> bool {
+        self.len() < ITEMS_PER_COMMAND_MAX && self.steps < SEARCH_STEPS_PER_BATCH_MAX
+    }
+}
+
+/// Runs the ticker until the term ends.
+pub(crate) async fn run(term: Arc<LeaderTerm>) {
+    let mut planner = Planner::new(term.zones.clone());
+    let wake = &term.ticker;
+    wake.request_full_scan();
+    let mut ready_before_burst = u64::MAX;
+    let mut next_turn: Option<Instant> = None;
+    loop {
+        sleep_until_due(&term.clock, wake).await;
+        let (began, now) = (Instant::now(), term.clock.now());
+        // Take these before the view: a later wake-up is handled in the next round.
+        let heads = wake.take_due_priorities(now);
+        let view = term.replica.view();
+        let (from, held) = (heads.clone(), term.clock_apart.load(Ordering::Relaxed));
+        let turn_at = next_turn.take().unwrap_or(began + TURN_INTERVAL);
+        let selection = if began < turn_at { Selection::Front } else { Selection::OtherNamespaces };
+        let planned = offload(move || (planner.plan_due_batch(&view, from, now, held, selection), planner)).await;
+        let Ok((round, kept)) = planned else {
+            // `offload` has logged any panic. Only the cache is lost.
+            planner = Planner::new(term.zones.clone());
+            wake.merge_earliest_due_times(heads);
+            tokio::time::sleep(RETRY_DELAY).await;
+            continue;
+        };
+        planner = kept;
+        let round = round.or_stop();
+        term.counters.gave_up.add(round.gave_up);
+        if round.shut_down {
+            wake.merge_earliest_due_times(heads);
+            wake.notify.notified().await;
+            continue;
+        }
+        if round.is_empty() {
+            wake.merge_earliest_due_times(round.heads);
+            continue;
+        }
+        ready_before_burst = if round.in_burst { ready_before_burst.min(round.ready) } else { round.ready };
+        let burst = highest_due_priority(&round.heads, now);
+        let settled = propose_due_batch(&term, &round).await;
+        if selection == Selection::Front && (round.full || settled == DueBatchOutcome::Some) {
+            next_turn = Some(turn_at);
+        }
+        wake.merge_earliest_due_times(if settled == DueBatchOutcome::All { round.heads } else { heads });
+        match settled {
+            DueBatchOutcome::Nothing => tokio::time::sleep(RETRY_DELAY).await,
+            DueBatchOutcome::All if !round.full && !round.behind => sleep_until(began + BATCH_INTERVAL).await,
+            DueBatchOutcome::All => wait_for_workers_to_catch_up(&term, wake, burst, ready_before_burst).await,
+            DueBatchOutcome::Some => {}
+        }
+    }
+}
+
+/// Pauses a burst while its workers are only a few rounds behind, unless a higher priority is due. A run that ends soon after its creation
+/// is written to the database once, and never read from it, which saves a fifth of the cost. Once the workers are eight rounds behind, the
+/// burst goes on without pauses.
+async fn wait_for_workers_to_catch_up(
+    shared: &SharedNodeState,
+    wake: &TickerWaker,
+    priority: Option<i8>,
+    ready_before: u64,
+) {
+    const ITEMS_PER_BATCH: u64 = ITEMS_PER_COMMAND_MAX as u64;
+    let until = Instant::now() + WORKER_CATCH_UP_WAIT_MAX;
+    while Instant::now() < until && highest_due_priority(&wake.heads.lock(), shared.clock.now()) <= priority {
+        let ready = state::read_counters_and_flags(&shared.replica.shared_view()).or_stop().ready;
+        if !(ITEMS_PER_BATCH + 1..8 * ITEMS_PER_BATCH).contains(&ready.saturating_sub(ready_before)) {
+            return;
+        }
+        tokio::time::sleep(WORKER_CATCH_UP_POLL_INTERVAL).await;
+    }
+}
+
+/// Sleeps until a head is due.
+async fn sleep_until_due(clock: &Clock, wake: &TickerWaker) {
+    loop {
+        let first = wake.heads.lock().values().min().copied();
+        let wait = first.unwrap_or(Timestamp::MAX).millis_since(clock.now());
+        if wait <= 0 {
+            return;
+        }
+        let wait = Duration::from_millis(wait.unsigned_abs()).min(SLEEP_MAX);
+        tokio::select! {
+            () = tokio::time::sleep(wait) => {}
+            () = wake.notify.notified() => {}
+        }
+    }
+}
+
+/// How much of a round took effect. The rest is read again.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum DueBatchOutcome {
+    All,
+    Some,
+    Nothing,
+}
+
+/// Proposes a round. Runs that fit into free slots are assigned in the same log entry.
+async fn propose_due_batch(term: &LeaderTerm, round: &DueBatch) -> DueBatchOutcome {
+    let mut items = Vec::with_capacity(4 + round.others.len());
+    let mut placed = Vec::new();
+    if !round.fires.is_empty() {
+        let fire = Command::Fire { leader_since: term.since, items: round.fires.clone() };
+        items.push(fire);
+        placed = reserve_slots(term, &round.first_runs);
+        if !placed.is_empty() {
+            items.push(Command::Assign { items: placed.clone() });
+        }
+    }
+    if !round.dues.is_empty() {
+        items.push(Command::Due { runs: round.dues.clone() });
+    }
+    items.extend(round.others.iter().cloned());
+    let commands = items.len();
+    items.extend(round.backlog_status_command());
+    let items = items.into_iter().map(CommandWithOrigin::from_leader).collect();
+    let (mut done, mut not_done) = (0, 0);
+    let mut results = term.replica.propose_internal(items).await.into_iter().take(commands);
+    if !round.fires.is_empty() {
+        let refused = record_fire_result(&term.counters, term.number, round.fires.len(), results.next());
+        done += round.fires.len() - refused;
+        not_done += refused;
+    }
+    if !placed.is_empty() {
+        for item in super::dispatcher::unassigned_items(term, placed, results.next()).await {
+            term.registry.slots().release(item.session, item.run, None);
+            term.registry.slots_changed.notify_one();
+        }
+    }
+    for result in results {
+        match result {
+            // The other runs are read again.
+            Ok(Reply::Count { more: true, .. }) => (done, not_done) = (done + 1, not_done + 1),
+            Ok(_) => done += 1,
+            Err(e) => {
+                tracing::info!(error = %e, term = term.number, "due command not applied, retrying");
+                not_done += 1;
+            }
+        }
+    }
+    match (done, not_done) {
+        (_, 0) => DueBatchOutcome::All,
+        (0, _) => DueBatchOutcome::Nothing,
+        _ => DueBatchOutcome::Some,
+    }
+}
+
+/// Reserves slots for the runs that fit free ones. Runs of several namespaces are left to the dispatcher, which gives each its share.
+fn reserve_slots(term: &LeaderTerm, runs: &[(RunId, WorkerRequirements)]) -> Vec<AssignItem> {
+    if runs.windows(2).any(|pair| pair[0].1.namespace != pair[1].1.namespace) {
+        return Vec::new();
+    }
+    let mut slots = term.registry.slots();
+    let place = |(run, demands): &(RunId, WorkerRequirements)| {
+        let (run, session) = (*run, slots.choose_for_new_run(demands)?);
+        // Skip this run id if a manually triggered run has taken it meanwhile.
+        if slots.holds(session, run) {
+            return None;
+        }
+        slots.hold(session, run, demands);
+        Some(AssignItem::new(run, session))
+    };
+    runs.iter().take(ITEMS_PER_COMMAND_MAX).filter_map(place).collect()
+}
+
+/// Counts what a fire of `due` items has recorded. Returns how many of them had no effect; they are planned again.
+fn record_fire_result(
+    counters: &Counters,
+    term: u64,
+    due: usize,
+    result: Option<Result<Reply, ProposeError>>,
+) -> usize {
+    match result {
+        Some(Ok(Reply::Fired { runs, refused, missed, closed })) => {
+            counters.fired.add(runs.len() as u64);
+            counters.refused.add(refused.into());
+            counters.missed.add(missed);
+            counters.closed.add(closed);
+            usize::try_from(refused).unwrap_or(usize::MAX).min(due)
+        }
+        Some(Err(e)) => {
+            tracing::info!(error = %e, due, term, "due tasks not fired, retrying");
+            due
+        }
+        Some(Ok(_)) | None => due,
+    }
+}
+
+struct Planner {
+    zones: Arc<SystemZones>,
+    /// Time zone data version of the cached entries.
+    zone_data: String,
+    recurrences: RecurrenceCache,
+    calendars: CalendarCache,
+    turns: Turns,
+}
+
+impl Planner {
+    fn new(zones: Arc<SystemZones>) -> Self {
+        Self {
+            zones,
+            zone_data: String::new(),
+            recurrences: RecurrenceCache::default(),
+            calendars: CalendarCache::default(),
+            turns: Turns::default(),
+        }
+    }
+
+    fn plan_due_batch(
+        &mut self,
+        view: &impl View,
+        heads: EarliestDueByPriority,
+        now: Timestamp,
+        held: bool,
+        selection: Selection,
+    ) -> Result<DueBatch, StorageFault> {
+        let meta = state::read_counters_and_flags(view)?;
+        if meta.zone_data != self.zone_data {
+            self.recurrences = RecurrenceCache::default();
+            self.calendars = CalendarCache::default();
+            self.zone_data.clone_from(&meta.zone_data);
+        }
+        let shut_down = held || meta.shutdown.is_some();
+        let mut round =
+            DueBatch { in_burst: meta.burst.is_some(), shut_down, ready: meta.ready, ..DueBatch::default() };
+        if round.shut_down {
+            return Ok(round);
+        }
+        let firing_since = meta.backlog_start_or_now(now);
+        if selection == Selection::OtherNamespaces {
+            for entry in self.turns.next_entries(view, &heads, now)? {
+                if round.has_space() {
+                    self.plan_entry(view, entry, firing_since, now, &mut round)?;
+                }
+            }
+            // The front is still due.
+            return Ok(DueBatch { full: true, heads, ..round });
+        }
+        for (priority, head) in heads.into_iter().rev() {
+            let head = self.add_due_entries_in_range(
+                view,
+                keys::Waiting::with(priority).starting_at(head),
+                firing_since,
+                now,
+                &mut round,
+            )?;
+            round.heads.extend(head.map(|head| (priority, head)));
+        }
+        Ok(round)
+    }
+
+    /// Adds the due entries of a range to the round, as far as they fit. Returns the due time of the first other one.
+    fn add_due_entries_in_range(
+        &mut self,
+        view: &impl View,
+        (mut low, high): (Vec<u8>, Vec<u8>),
+        firing_since: Timestamp,
+        now: Timestamp,
+        round: &mut DueBatch,
+    ) -> Result<Option<Timestamp>, StorageFault> {
+        let mut limit = FIRST_PAGE_ENTRIES;
+        loop {
+            let page = view.scan(Table::Waiting, &low, &high, limit)?;
+            for (key, _) in &page {
+                let (due, what) = decode_entry(key)?;
+                if due > now {
+                    return Ok(Some(due));
+                }
+                if !round.has_space() {
+                    round.full = true;
+                    return Ok(Some(due));
+                }
+                self.plan_entry(view, what, firing_since, now, round)?;
+            }
+            match page.last() {
+                Some((last, _)) if page.len() == limit => low = [last.as_slice(), &[0]].concat(),
+                _ => return Ok(None),
+            }
+            limit = (4 * limit).min(ITEMS_PER_COMMAND_MAX + 1 - round.len());
+        }
+    }
+
+    fn plan_entry(
+        &mut self,
+        view: &impl View,
+        entry: WaitingEntry,
+        firing_since: Timestamp,
+        now: Timestamp,
+        round: &mut DueBatch,
+    ) -> Result<(), StorageFault> {
+        let id = match entry {
+            WaitingEntry::Task(id) => id,
+            WaitingEntry::Run(run) => {
+                round.dues.push(run);
+                return Ok(());
+            }
+        };
+        let status = read_waiting_status(view, id)?;
+        if status.pause.is_some() {
+            let (next, paused) = self.plan_resume(view, id, &status, now)?;
+            let task = TaskRef::Id(id);
+            round.others.push(Command::Resume { task, generation: status.generation, next, paused });
+            return Ok(());
+        }
+        if let NextRun::GaveUp { searched_until, .. } = status.next {
+            return self.resume_next_run_search(view, id, &status, searched_until, now, round);
+        }
+        let as_of = decision_time(&status, firing_since, now);
+        round.behind |= as_of < now;
+        let calendars = self.calendars.for_task(view, &*self.zones, &status)?;
+        let alone = |why: &dyn std::fmt::Display| {
+            tracing::error!(task = %id, error = %why, "next run time cannot be computed, will retry later");
+            // Later occurrences are found once the search works again.
+            let NextRun::At(cursor) = status.next else { return None };
+            plan_single_occurrence(id, &status, &calendars, retry_search_later(cursor, now), as_of)
+        };
+        let item = if status.kind != ScheduleKind::Periodic {
+            // The definition is read only if the task is late.
+            let in_time = decision_time_without_grace(&status, now);
+            let is_spared = in_time < as_of && state::task(view, id)?.is_some_and(|task| !task.spec.has_grace_period());
+            let as_of = if is_spared { in_time } else { as_of };
+            plan_single_occurrence(id, &status, &calendars, NextRun::Never, as_of)
+        } else {
+            match self.recurrence(view, id, &status)? {
+                Ok(recurrence) => {
+                    let mut due = Occurrences::new(&recurrence, &calendars);
+                    let item = catch_panic(|| plan_fire(id, &status, &mut due, as_of));
+                    round.steps += u64::from(due.steps_taken());
+                    item.unwrap_or_else(|| alone(&"the search failed"))
+                }
+                Err(reject) => alone(&reject),
+            }
+        };
+        let Some(item) = item else {
+            tracing::error!(task = %id, state = status.state.as_str(), "due task cannot be fired");
+            return Ok(());
+        };
+        if matches!(item.next, NextRun::GaveUp { .. }) {
+            tracing::warn!(task = %id, "search for the next run gave up, will retry later");
+            round.gave_up += 1;
+        }
+        round.first_runs.extend(immediately_assignable_runs(&status, &item, firing_since));
+        round.fires.push(item);
+        Ok(())
+    }
+
+    fn recurrence(
+        &mut self,
+        view: &impl View,
+        id: TaskId,
+        status: &TaskStatus,
+    ) -> Result<Result<Recurrence, Rejection>, StorageFault> {
+        // The error is what this function returns instead of a schedule: a fault, or a rejection.
+        let compile = || compile_schedule(&read_waiting_task(view, id).map_err(Err)?.spec, &*self.zones).map_err(Ok);
+        match self.recurrences.get_or_compile((id, status.generation), compile) {
+            Ok(recurrence) => Ok(Ok(recurrence)),
+            Err(rejection) => Ok(Err(rejection?)),
+        }
+    }
+
+    /// Returns the next run time after a pause, and the occurrences missed during it.
+    fn plan_resume(
+        &mut self,
+        view: &impl View,
+        id: TaskId,
+        status: &TaskStatus,
+        now: Timestamp,
+    ) -> Result<(NextRun, Option<MissedRange>), StorageFault> {
+        let compiled = self.recurrence(view, id, status)?.ok();
+        let calendars = self.calendars.for_task(view, &*self.zones, status)?;
+        let anew = |compiled: Recurrence| {
+            let mut due = Occurrences::new(&compiled, &calendars);
+            let next = run_time_on_resume(&due, now);
+            // A pause is recorded as one range, with the occurrences that calendars close.
+            (next, missed_during_pause(status, &mut due, now))
+        };
+        let found = compiled.and_then(|compiled| catch_panic(|| anew(compiled)));
+        Ok(found.unwrap_or_else(|| (retry_search_later(now, now), None)))
+    }
+
+    /// Continues a search that gave up, from where it stopped.
+    fn resume_next_run_search(
+        &mut self,
+        view: &impl View,
+        id: TaskId,
+        status: &TaskStatus,
+        searched_until: Timestamp,
+        now: Timestamp,
+        round: &mut DueBatch,
+    ) -> Result<(), StorageFault> {
+        let compiled = self.recurrence(view, id, status)?.ok();
+        let (calendars, from) = (self.calendars.for_task(view, &*self.zones, status)?, searched_until.plus_millis(1));
+        let search = |compiled: Recurrence| next_run(Occurrences::new(&compiled, &calendars).first_from(from), now);
+        let next = compiled.and_then(|compiled| catch_panic(|| search(compiled)));
+        let next = next.unwrap_or_else(|| retry_search_later(searched_until, now));
+        round.gave_up += u64::from(matches!(next, NextRun::GaveUp { .. }));
+        round.others.push(Command::SearchedAgain { task: id, generation: status.generation, next });
+        Ok(())
+    }
+}
+
+fn decode_entry(key: &[u8]) -> Result<(Timestamp, WaitingEntry), StorageFault> {
+    decode_waiting_queue_key(key).ok_or_else(|| StorageFault::Inconsistent("key of the waiting queue".into()))
+}
+
+fn read_waiting_status(view: &impl View, id: TaskId) -> Result<TaskStatus, StorageFault> {
+    state::read_task_status(view, id)?
+        .ok_or_else(|| StorageFault::Inconsistent(format!("waiting task {id} has no record")))
+}
+
+/// Returns the definition of a task in the waiting queue, which must have one.
+fn read_waiting_task(view: &impl View, id: TaskId) -> Result<Task, StorageFault> {
+    state::task(view, id)?.ok_or_else(|| StorageFault::Inconsistent(format!("task {id} waits and has no definition")))
+}
+
+/// Returns the result for a search that failed: try again later.
+pub(crate) fn retry_search_later(searched_until: Timestamp, now: Timestamp) -> NextRun {
+    NextRun::GaveUp { retry_at: now.plus_millis(SEARCH_RETRY_DELAY_MS), searched_until }
+}
+
+/// Returns the runs that a fire will create and that can be assigned in the same log entry. `apply` rejects wrong guesses.
+fn immediately_assignable_runs(
+    status: &TaskStatus,
+    item: &FireItem,
+    firing_since: Timestamp,
+) -> impl Iterator<Item = (RunId, WorkerRequirements)> {
+    let idle = status.live.is_empty() && status.deferred.is_empty();
+    // The dispatcher handles runs that need group capacity, and runs that catch up on missed occurrences.
+    let policy = &status.policy.run;
+    let missed = |at: &&Timestamp| {
+        status.kind == ScheduleKind::Periodic && firing_since.millis_since(**at) >= MISSED_THRESHOLD_MS
+    };
+    let caught_up = item.runs.iter().filter(missed).count();
+    let count = match (status.policy.overlap, idle) {
+        _ if policy.group.is_some() || policy.each_worker || !status.policy.needs.is_empty() => 0,
+        (OverlapPolicy::Allow, _) if caught_up == 0 => item.runs.len(),
+        (_, true) if status.caught_up_at.is_none() || caught_up == 0 => item.runs.len().min(1),
+        _ => 0,
+    };
+    let (task, created) = (item.task, status.runs_created);
+    let demands = || WorkerRequirements::for_new_run(&status.namespace, status.queue.as_deref(), &policy.placement);
+    (1..=count as u64).map(move |n| (RunId::new(task, created + n), demands()))
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,98 @@
+//! Readers of the output of a polling worker. The worker sends the end of an output while a reader waits, so the leader keeps none.
+
+use super::AttemptKey;
+use crate::leader::workers::link::Link;
+use crate::shared::StopOnFault;
+use crate::state;
+use sched_core::tables::View;
+use sched_proto::convert::worker::run_id_from_wire;
+use sched_proto::worker::{OutputChunk, OutputRequest, OutputStatus, OutputTail};
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// How long to wait for a worker's output, in addition to the reader's own wait, before assuming that there is none.
+const OUTPUT_TIMEOUT: Duration = Duration::from_secs(2);
+
+struct Reader {
+    attempt: AttemptKey,
+    request: OutputRequest,
+    /// End of its wait for new output.
+    until: Instant,
+}
+
+/// Unanswered requests for output.
+pub(super) struct OutputReaders {
+    link: Arc<Link>,
+    waiting: Vec<Reader>,
+    has_new: bool,
+}
+
+impl OutputReaders {
+    pub(super) fn new(link: Arc<Link>) -> Self {
+        Self { link, waiting: Vec::new(), has_new: false }
+    }
+
+    /// Adds a reader of a running attempt. Others are sent to the record of their run.
+    pub(super) fn add(&mut self, view: &impl View, request: OutputRequest, running: &BTreeSet<AttemptKey>) {
+        let run = run_id_from_wire(request.run).ok().and_then(|run| state::read_run(view, run).or_stop());
+        let newest = run.filter(|run| run.attempts_count == request.attempt_number);
+        let attempt = newest.and_then(|run| Some((run.attempts.last()?.token, run.id)));
+        let Some(attempt) = attempt.filter(|attempt| running.contains(attempt)) else {
+            return self.link.deliver_output(empty_chunk(&request, OutputStatus::NotFound));
+        };
+        let until = Instant::now() + Duration::from_millis(request.wait_ms.into());
+        self.waiting.push(Reader { attempt, request, until });
+        self.has_new = true;
+    }
+
+    /// Whether a reader has come since the last announcement.
+    pub(super) fn has_new(&self) -> bool {
+        self.has_new
+    }
+
+    /// Returns the attempts whose output the worker is to send.
+    pub(super) fn announce(&mut self) -> BTreeSet<AttemptKey> {
+        self.has_new = false;
+        self.waiting.iter().map(|reader| reader.attempt).collect()
+    }
+
+    /// Answers the readers of an attempt, unless they have read all and may wait for more.
+    pub(super) fn deliver(&mut self, attempt: AttemptKey, tail: &OutputTail, has_ended: bool) {
+        let size = tail.size.max(tail.data.len() as u64);
+        let first = size - tail.data.len() as u64;
+        let is_served = |reader: &mut Reader| {
+            reader.attempt == attempt && (has_ended || reader.request.offset < size || reader.until <= Instant::now())
+        };
+        for Reader { request, .. } in self.waiting.extract_if(.., is_served) {
+            let offset = request.offset.clamp(first, size);
+            self.link.deliver_output(OutputChunk {
+                offset,
+                data: tail.data.slice((offset - first) as usize..),
+                next_offset: size,
+                end: has_ended,
+                size,
+                ..empty_chunk(&request, OutputStatus::Ok)
+            });
+        }
+    }
+
+    /// Answers the readers of attempts that have ended, or whose worker sends no output.
+    pub(super) fn expire(&mut self, running: &BTreeSet<AttemptKey>) {
+        let is_over =
+            |reader: &mut Reader| !running.contains(&reader.attempt) || reader.until.elapsed() >= OUTPUT_TIMEOUT;
+        for reader in self.waiting.extract_if(.., is_over) {
+            self.link.deliver_output(empty_chunk(&reader.request, OutputStatus::NotFound));
+        }
+    }
+}
+
+fn empty_chunk(request: &OutputRequest, status: OutputStatus) -> OutputChunk {
+    OutputChunk {
+        request: request.request,
+        status: status.into(),
+        attempt_number: request.attempt_number,
+        ..OutputChunk::default()
+    }
+}

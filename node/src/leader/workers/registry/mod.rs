@@ -1,0 +1,545 @@
+//! The session registry: connected workers, their free slots and their leases.
+//!
+//! Each term rebuilds it from the tables. The lock is held for some reads of the tables at most, never across an await.
+
+mod slots;
+
+pub(crate) use slots::Slots;
+
+use super::link::Link;
+use crate::clock::Clock;
+use crate::state;
+use parking_lot::Mutex;
+use sched_core::StorageFault;
+use sched_core::access::AllowList;
+use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::plan::WorkerRequirements;
+use sched_core::run::queue::Isolation;
+use sched_core::tables::View;
+use sched_core::workers::lease;
+use sched_core::workers::session::{WorkerContactLoss, serves_users};
+use sched_proto::v1::Progress;
+use sched_proto::worker::{HeartbeatAck, Redirect, Refused, ToWorker};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::Notify;
+
+/// Lease of a session, as announced to workers.
+pub(crate) const LEASE_DURATION: Duration = Duration::from_millis(lease::SESSION_LEASE_MS);
+/// Heartbeat interval of workers.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(2);
+/// Lease as the leader counts it: longer, to allow for clocks that differ in rate by up to 1 %, plus a margin.
+const LEASE_WITH_MARGIN: Duration = Duration::from_millis(lease::with_margin_ms(lease::SESSION_LEASE_MS));
+/// Extra lease time per session when all workers reconnect at once. The leader needs about half of this to accept one connection.
+const RECONNECT_TIME_PER_SESSION: Duration = Duration::from_millis(2);
+/// A worker has missed a heartbeat after this time.
+const MISSED_HEARTBEAT_THRESHOLD: Duration = Duration::from_millis(2500);
+/// If two confirmations of the quorum are further apart than this, the gap is not counted against workers: this node was frozen or had no
+/// quorum.
+const QUORUM_GAP_MAX: Duration = Duration::from_secs(4);
+/// Interval at which the length of a silence is committed, so that a new leader continues from it.
+const WORKER_SILENCE_COMMIT_INTERVAL: Duration = Duration::from_secs(5);
+/// Delay before a new leader first commits the length of a silence. It is short, so that silence adds up even over short terms.
+const FIRST_SILENCE_RECORD_DELAY: Duration = Duration::from_secs(1);
+
+/// Session state that only the leader has.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub(crate) struct SessionContact {
+    /// The worker has an open stream.
+    pub(crate) connected: bool,
+    /// The worker takes no new runs, by its own decision.
+    pub(crate) leaving: bool,
+    /// Time since the worker's last confirmed heartbeat.
+    pub(crate) ago: Duration,
+}
+
+/// What a worker has declared when it opened its session.
+pub(crate) struct SessionParams {
+    pub(crate) worker: String,
+    pub(crate) journal: u128,
+    pub(crate) labels: BTreeMap<String, String>,
+    pub(crate) dedicated: bool,
+    pub(crate) slots: u32,
+    /// Runs that it takes beyond its slots.
+    pub(crate) prefetch: u32,
+    pub(crate) queues: BTreeSet<String>,
+    pub(crate) namespaces: AllowList,
+    /// Takes no new runs.
+    pub(crate) draining: bool,
+    /// Log position of the latest opening. An expiry command names this position.
+    pub(crate) opened_at_position: AttemptToken,
+}
+
+struct SessionEntry {
+    params: SessionParams,
+    /// Runs that have a slot, with their attempts. Those without one are being assigned.
+    held: HashMap<RunId, slots::HeldSlot>,
+    /// The held run, if any, that is isolated because it is suspected of crashing workers.
+    suspect: Option<(RunId, Isolation)>,
+    /// Slots of [`Reservation`]s.
+    reserved: u32,
+    /// Latest progress of those runs' attempts.
+    progress: HashMap<RunId, (AttemptToken, Progress)>,
+
+    /// An operator has drained it.
+    is_drained: bool,
+    lease: Lease,
+    link: Option<Arc<Link>>,
+}
+
+/// A slot for a run whose id is not known yet. Drop it when its proposal is answered; from then on, the attempt has the slot.
+pub(crate) struct Reservation<'a> {
+    registry: &'a WorkerRegistry,
+    pub(crate) session: SessionId,
+}
+
+impl Drop for Reservation<'_> {
+    fn drop(&mut self) {
+        // The dispatcher frees the slot once it has seen the effects of the proposal.
+        self.registry.state.lock().ended_reservations.push(self.session);
+        self.registry.slots_changed.notify_one();
+    }
+}
+
+/// The leader's count of a worker's silence.
+#[derive(Clone, Copy)]
+struct Lease {
+    /// Start of the count, in time since boot.
+    since: Duration,
+    /// Silence that was counted before `since`.
+    before: Duration,
+    /// Silence at which the next `SessionExpire` is due.
+    due: Duration,
+    /// The session's lease has expired. Only a new opening ends the silence.
+    expired: bool,
+}
+
+impl Lease {
+    fn with_full_duration(since: Duration) -> Self {
+        Self { since, before: Duration::ZERO, due: LEASE_WITH_MARGIN, expired: false }
+    }
+
+    /// Returns a full lease that also covers the wait behind the other sessions.
+    fn with_reconnect_time(since: Duration, sessions: usize) -> Self {
+        let wait = RECONNECT_TIME_PER_SESSION.saturating_mul(u32::try_from(sessions).unwrap_or(u32::MAX));
+        Self { due: LEASE_WITH_MARGIN.saturating_add(wait), ..Self::with_full_duration(since) }
+    }
+
+    /// Continues the count of an earlier leader.
+    fn from_recorded_silence(since: Duration, silence: WorkerContactLoss) -> Self {
+        let before = Duration::from_millis(silence.ms);
+        Self { since, before, due: before.saturating_add(FIRST_SILENCE_RECORD_DELAY), expired: true }
+    }
+
+    fn worker_silence_duration(&self, now: Duration) -> Duration {
+        self.before.saturating_add(now.saturating_sub(self.since))
+    }
+}
+
+/// A `SessionExpire` that is due.
+pub(crate) struct DueSessionExpiry {
+    pub(crate) session: SessionId,
+    pub(crate) opened_at_position: AttemptToken,
+    pub(crate) worker: String,
+    pub(crate) silence: Duration,
+    /// The session's own lease has just expired.
+    pub(crate) is_first: bool,
+}
+
+/// A heartbeat that no quorum has confirmed yet.
+pub(crate) struct PendingHeartbeat {
+    link: Arc<Link>,
+    seq: u64,
+    received: Duration,
+}
+
+#[derive(Default)]
+struct State {
+    /// Names of drained workers. They get no new runs in any session.
+    drained: BTreeSet<String>,
+    // Ordered, so that plans are deterministic.
+    sessions: BTreeMap<SessionId, SessionEntry>,
+    by_name: BTreeMap<String, BTreeSet<SessionId>>,
+    index: slots::FreeSlotIndex,
+    shares: slots::SlotShares,
+    ended_reservations: Vec<SessionId>,
+    beats: BTreeMap<SessionId, PendingHeartbeat>,
+    /// When the quorum was last known to exist, in time since boot.
+    quorum_at: Duration,
+    /// Set when the term ends: the next leader's address, or an empty string if unknown.
+    closed: Option<String>,
+}
+
+/// The leader's table of workers, see the module docs.
+pub(crate) struct WorkerRegistry {
+    clock: Arc<Clock>,
+    state: Mutex<State>,
+    /// Notified when a heartbeat waits for confirmation.
+    pub(crate) beat: Notify,
+    /// Notified when news for a polling worker wait for that confirmation.
+    pub(crate) urgent_beat: Notify,
+    /// Notified when a slot was freed outside of the dispatcher.
+    pub(crate) slots_changed: Notify,
+}
+
+impl WorkerRegistry {
+    /// Reads the live sessions from the tables. Each gets a full lease, unless that has expired under an earlier leader.
+    pub(crate) fn load(view: &impl View, clock: Arc<Clock>) -> Result<Self, StorageFault> {
+        let now = clock.since_boot();
+        let mut state = State { quorum_at: now, drained: state::drained_worker_names(view)?, ..State::default() };
+        let sessions = state::sessions(view)?;
+        let full = Lease::with_reconnect_time(now, sessions.len());
+        for (id, session) in sessions {
+            let lease = session.silence.map_or(full, |silence| Lease::from_recorded_silence(now, silence));
+            let opened = SessionParams {
+                worker: session.worker,
+                journal: session.journal,
+                labels: session.labels,
+                dedicated: session.dedicated,
+                slots: session.slots,
+                prefetch: 0,
+                queues: session.queues,
+                namespaces: session.namespaces,
+                draining: session.closing,
+                opened_at_position: session.opened_at_position,
+            };
+            state.insert(id, opened, lease);
+        }
+        let registry = Self {
+            clock,
+            state: Mutex::new(state),
+            beat: Notify::new(),
+            urgent_beat: Notify::new(),
+            slots_changed: Notify::new(),
+        };
+        registry.slots().load_limits(view)?;
+        Ok(registry)
+    }
+
+    pub(crate) fn len(&self) -> usize {
+        self.state.lock().sessions.len()
+    }
+
+    /// Binds a connection to a newly opened session and ends the session's older connection. Returns false if the term is over.
+    ///
+    /// The view is taken under the lock, so that it is not older than any effect that the slots have seen.
+    pub(crate) fn attach_link<V: View>(
+        &self,
+        id: SessionId,
+        opened: SessionParams,
+        link: &Arc<Link>,
+        view: impl FnOnce() -> V,
+    ) -> Result<bool, StorageFault> {
+        let mut state = self.state.lock();
+        if let Some(leader) = &state.closed {
+            link.send_and_close(redirect_message(leader.clone()));
+            return Ok(false);
+        }
+        // The opening was just committed.
+        let now = self.clock.since_boot();
+        state.record_quorum(now);
+        let known = state.remove(id);
+        state.insert(id, opened, Lease::with_full_duration(now));
+        if let Some((known, old)) = known {
+            state.update_session(id, |entry| {
+                entry.held = known.held;
+                entry.reserved = known.reserved;
+                entry.progress = known.progress;
+                entry.suspect = known.suspect;
+            });
+            old.inspect(|old| old.close());
+        }
+        state.load_held_attempts(&view(), id)?;
+        state.update_session(id, |entry| entry.link = Some(link.clone()));
+        self.slots_changed.notify_one();
+        Ok(true)
+    }
+
+    /// Returns the sessions of other workers of the same namespaces that are connected under this name. A disconnected one does not count:
+    /// it may be the same worker with a new journal. Between workers of different namespaces, `apply` decides.
+    pub(crate) fn namesakes(&self, worker: &str, journal: u128, namespaces: &AllowList) -> Vec<SessionId> {
+        let state = self.state.lock();
+        let is_namesake = |entry: &SessionEntry| {
+            entry.link.is_some() && entry.params.journal != journal && entry.params.namespaces == *namespaces
+        };
+        let ids = state.by_name.get(worker).into_iter().flatten().copied();
+        ids.filter(|id| state.sessions.get(id).is_some_and(is_namesake)).collect()
+    }
+
+    /// Removes a connection from its session, unless a newer one has replaced it.
+    pub(crate) fn detach_link(&self, id: SessionId, link: &Arc<Link>) {
+        self.state.lock().update_session(id, |entry| entry.link.take_if(|current| Arc::ptr_eq(current, link)));
+    }
+
+    /// Stops assigning runs to a session whose worker says goodbye, unless a newer connection has replaced this one.
+    pub(crate) fn drain(&self, id: SessionId, link: &Arc<Link>) {
+        self.state.lock().update_session(id, |entry| entry.params.draining |= entry.uses_connection(link));
+    }
+
+    /// Returns the connection state and lease start of a session.
+    pub(crate) fn session_contact_state(&self, id: SessionId) -> Option<SessionContact> {
+        let state = self.state.lock();
+        let entry = state.sessions.get(&id)?;
+        Some(SessionContact {
+            connected: entry.link.is_some(),
+            leaving: entry.params.draining,
+            ago: entry.lease.worker_silence_duration(self.clock.since_boot()),
+        })
+    }
+
+    /// Restarts the lease of a session that was opened again while it was being expired.
+    pub(crate) fn restart_lease(&self, id: SessionId, opened_at_position: AttemptToken) {
+        if let Some(entry) = self.state.lock().sessions.get_mut(&id)
+            && entry.params.opened_at_position <= opened_at_position
+        {
+            entry.params.opened_at_position = opened_at_position;
+            entry.lease = Lease::with_full_duration(self.clock.since_boot());
+        }
+    }
+
+    /// Plans the next expiry of a session that stays for attempts with longer leases. Its worker must open it again.
+    pub(crate) fn schedule_next_expiry(
+        &self,
+        id: SessionId,
+        opened_at_position: AttemptToken,
+        silence: WorkerContactLoss,
+    ) {
+        if let Some(entry) = self.state.lock().sessions.get_mut(&id)
+            && entry.params.opened_at_position == opened_at_position
+            && entry.lease.expired
+        {
+            let record_at = Duration::from_millis(silence.ms).saturating_add(WORKER_SILENCE_COMMIT_INTERVAL);
+            entry.lease.due = record_at.min(Duration::from_millis(silence.next_ms));
+            if let Some(link) = entry.link.take() {
+                link.send_and_close(refusal_message("the lease expired: no heartbeat was confirmed in time", 1));
+            }
+        }
+    }
+
+    /// Removes a closed session and tells its worker.
+    pub(crate) fn remove(&self, id: SessionId, reason: &str) {
+        let removed = self.state.lock().remove(id);
+        if let Some((_, Some(link))) = removed {
+            link.send_and_close(refusal_message(reason, 1));
+        }
+    }
+
+    /// Ends the term and redirects all workers to the new leader.
+    pub(crate) fn close(&self, leader: String) {
+        let mut state = self.state.lock();
+        for entry in state.sessions.values() {
+            if let Some(link) = &entry.link {
+                link.send_and_close(redirect_message(leader.clone()));
+            }
+        }
+        *state = State { closed: Some(leader), ..State::default() };
+    }
+
+    pub(crate) fn session_link(&self, id: SessionId) -> Option<Arc<Link>> {
+        self.state.lock().sessions.get(&id)?.link.clone()
+    }
+
+    pub(crate) fn connected_sessions(&self) -> Vec<(SessionId, Arc<Link>)> {
+        let state = self.state.lock();
+        state.sessions.iter().filter_map(|(id, entry)| Some((*id, entry.link.clone()?))).collect()
+    }
+
+    /// Returns the number of connected workers that take runs of users, their slots, and their free slots.
+    pub(crate) fn capacity(&self) -> (u32, u64, u64) {
+        let state = self.state.lock();
+        let linked = state.sessions.values().filter(|entry| entry.link.is_some() && serves_users(&entry.params.queues));
+        linked.fold((0, 0, 0), |(workers, slots, free), entry| {
+            (workers + 1, slots + u64::from(entry.params.slots), free + u64::from(entry.free_slots()))
+        })
+    }
+
+    /// Whether any connected worker could take such a run, if it had a free slot.
+    pub(crate) fn has_matching_worker(&self, demands: &WorkerRequirements) -> bool {
+        let could =
+            |entry: &SessionEntry| entry.link.is_some() && !entry.is_drained && entry.meets_requirements(demands);
+        self.state.lock().sessions.values().any(could)
+    }
+
+    /// Locks the slots.
+    pub(crate) fn slots(&self) -> Slots<'_> {
+        Slots(self.state.lock())
+    }
+
+    /// Reserves a slot for a run that is about to be submitted, if one is free and no ready run waits for it.
+    pub(crate) fn reserve(&self, demands: &WorkerRequirements) -> Option<Reservation<'_>> {
+        let mut slots = self.slots();
+        let session = slots.choose_for_new_run(demands)?;
+        slots.0.update_session(session, |entry| entry.reserved += 1);
+        Some(Reservation { registry: self, session })
+    }
+
+    /// Stores an attempt's progress, if the run may have a slot of this session. That bounds memory.
+    ///
+    /// The worker can report before the dispatcher has seen the assignment. The slot is still a [`Reservation`] then.
+    pub(crate) fn record_progress(&self, id: SessionId, run: RunId, token: AttemptToken, progress: Progress) {
+        let mut state = self.state.lock();
+        let Some(entry) = state.sessions.get_mut(&id) else {
+            return;
+        };
+        let may_be_reserved = entry.reserved > 0 && entry.progress.len() < entry.used_slots() as usize;
+        if entry.held.contains_key(&run) || entry.progress.contains_key(&run) || may_be_reserved {
+            entry.progress.insert(run, (token, progress));
+        }
+    }
+
+    /// Returns the latest progress of an attempt.
+    pub(crate) fn progress(&self, run: RunId, token: AttemptToken, id: SessionId) -> Option<Progress> {
+        let state = self.state.lock();
+        let (said_by, progress) = state.sessions.get(&id)?.progress.get(&run)?;
+        (*said_by == token).then(|| progress.clone())
+    }
+
+    /// Stores a heartbeat until a quorum confirms it.
+    pub(crate) fn record_heartbeat(&self, id: SessionId, link: &Arc<Link>, seq: u64) {
+        let beat = PendingHeartbeat { link: link.clone(), seq, received: self.clock.since_boot() };
+        self.state.lock().beats.insert(id, beat);
+        self.beat.notify_one();
+    }
+
+    /// Takes the unconfirmed heartbeats, the newest one of each session.
+    pub(crate) fn take_heartbeats(&self) -> BTreeMap<SessionId, PendingHeartbeat> {
+        std::mem::take(&mut self.state.lock().beats)
+    }
+
+    /// Extends the leases for confirmed heartbeats and acknowledges them to the workers.
+    pub(crate) fn confirm_heartbeats(&self, beats: BTreeMap<SessionId, PendingHeartbeat>) {
+        let mut state = self.state.lock();
+        state.record_quorum(self.clock.since_boot());
+        for (id, beat) in beats {
+            // The runs of an expired session are being taken back. Its worker must not take an acknowledgement for a new lease.
+            let Some(entry) = state.sessions.get_mut(&id).filter(|entry| !entry.lease.expired) else {
+                continue;
+            };
+            entry.lease = Lease::with_full_duration(entry.lease.since.max(beat.received));
+            let heartbeat_ack = Some(HeartbeatAck { seq: beat.seq });
+            beat.link.send(ToWorker { heartbeat_ack, ..ToWorker::default() });
+        }
+    }
+
+    /// Returns the time until the next expiry is due.
+    pub(crate) fn time_until_next_expiry(&self, now: Duration) -> Option<Duration> {
+        let state = self.state.lock();
+        let leases = state.sessions.values().map(|entry| entry.lease);
+        leases.map(|lease| lease.due.saturating_sub(lease.worker_silence_duration(now))).min()
+    }
+
+    /// Whether a worker has missed a heartbeat.
+    pub(crate) fn has_worker_missed_heartbeat(&self, now: Duration) -> bool {
+        let state = self.state.lock();
+        state.sessions.values().any(|entry| entry.lease.worker_silence_duration(now) >= MISSED_HEARTBEAT_THRESHOLD)
+    }
+
+    /// Returns the expiries that are due, and stops assigning runs to their sessions. A quorum has just confirmed this leader.
+    pub(crate) fn expire_due_leases(&self, now: Duration) -> Vec<DueSessionExpiry> {
+        let mut state = self.state.lock();
+        state.record_quorum(now);
+        let is_over = |(id, entry): (&SessionId, &SessionEntry)| {
+            (entry.lease.due <= entry.lease.worker_silence_duration(now)).then_some(*id)
+        };
+        let over: Vec<SessionId> = state.sessions.iter().filter_map(is_over).collect();
+        let expire = |session| {
+            state.update_session(session, |entry| {
+                entry.params.draining = true;
+                entry.progress.clear();
+                DueSessionExpiry {
+                    session,
+                    opened_at_position: entry.params.opened_at_position,
+                    worker: entry.params.worker.clone(),
+                    silence: entry.lease.worker_silence_duration(now),
+                    is_first: !std::mem::replace(&mut entry.lease.expired, true),
+                }
+            })
+        };
+        over.into_iter().filter_map(expire).collect()
+    }
+}
+
+impl State {
+    /// Notes that a quorum exists. After a time without a quorum, live sessions get a full lease, because no worker could renew its lease.
+    fn record_quorum(&mut self, now: Duration) {
+        let last = self.quorum_at;
+        self.quorum_at = last.max(now);
+        if now.saturating_sub(last) <= QUORUM_GAP_MAX {
+            return;
+        }
+        let full = Lease::with_reconnect_time(now, self.sessions.len());
+        for lease in self.sessions.values_mut().map(|entry| &mut entry.lease) {
+            if lease.expired {
+                lease.before = lease.worker_silence_duration(last);
+                lease.since = now;
+            } else {
+                *lease = full;
+            }
+        }
+    }
+
+    /// Adds a session without a connection.
+    fn insert(&mut self, id: SessionId, opened: SessionParams, lease: Lease) {
+        self.by_name.entry(opened.worker.clone()).or_default().insert(id);
+        let entry = SessionEntry {
+            is_drained: self.drained.contains(&opened.worker),
+            params: opened,
+            held: HashMap::new(),
+            suspect: None,
+            reserved: 0,
+            progress: HashMap::new(),
+
+            lease,
+            link: None,
+        };
+        self.sessions.insert(id, entry);
+    }
+
+    /// Removes a session, and returns it with its connection.
+    fn remove(&mut self, id: SessionId) -> Option<(SessionEntry, Option<Arc<Link>>)> {
+        let link = self.update_session(id, |entry| entry.link.take())?;
+        let entry = self.sessions.remove(&id)?;
+        let ids = self.by_name.get_mut(&entry.params.worker)?;
+        ids.remove(&id);
+        if ids.is_empty() {
+            self.by_name.remove(&entry.params.worker);
+        }
+        Some((entry, link))
+    }
+}
+
+impl SessionEntry {
+    fn uses_connection(&self, link: &Arc<Link>) -> bool {
+        self.link.as_ref().is_some_and(|current| Arc::ptr_eq(current, link))
+    }
+
+    fn used_slots(&self) -> u32 {
+        u32::try_from(self.held.len()).unwrap_or(u32::MAX).saturating_add(self.reserved)
+    }
+
+    /// Returns the free slots; 0 if the worker is disconnected or leaving.
+    fn free_slots(&self) -> u32 {
+        if self.accepts_runs() { self.params.slots.saturating_sub(self.used_slots()) } else { 0 }
+    }
+
+    fn accepts_runs(&self) -> bool {
+        !self.params.draining && self.link.is_some()
+    }
+}
+
+/// Returns the message that redirects a worker to the leader.
+pub(crate) fn redirect_message(leader: String) -> ToWorker {
+    ToWorker { redirect: Some(Redirect { leader }), ..ToWorker::default() }
+}
+
+#[cfg(test)]
+mod tests;
+
+/// Returns the message that ends a connection, and tells its worker when to open its session again.
+pub(crate) fn refusal_message(reason: impl Into<String>, retry_after_ms: u32) -> ToWorker {
+    ToWorker {
+        refused: Some(Refused { reason: reason.into(), retry_after_ms, new_journal: false }),
+        ..ToWorker::default()
+    }
+}

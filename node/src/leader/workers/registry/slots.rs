@@ -1,0 +1,350 @@
+//! The slots of workers: which runs have them, and which worker gets the next run.
+//!
+//! A run has its slot from the plan of its assignment until its end is reported or applied. Workers with free slots are indexed by queue
+//! and load, so a choice does not depend on the number of workers, unless it needs certain labels.
+//!
+//! Each slot counts for the [share](crate::shared::shares) of its run's namespace.
+
+use super::{SessionEntry, State};
+use crate::shared::shares::{Permit, QuotaKey, Shares, Standing};
+use crate::state;
+use parking_lot::MutexGuard;
+use sched_core::StorageFault;
+use sched_core::ids::{AttemptToken, DEFAULT_NAMESPACE, RunId, SessionId};
+use sched_core::plan::WorkerRequirements;
+use sched_core::run::queue::Isolation;
+use sched_core::tables::View;
+use sched_core::workers::session::serves_queue;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Order in which workers get runs: those that only prefetch last, and the least loaded one first.
+type AssignmentRank = (bool, u32, SessionId);
+
+/// Workers with free slots.
+#[derive(Default)]
+pub(super) struct FreeSlotIndex {
+    /// By queue. The empty name stands for runs without one.
+    by_queue: BTreeMap<String, BTreeSet<AssignmentRank>>,
+    /// Workers that got a free slot since the dispatcher's last round.
+    freed: BTreeSet<SessionId>,
+    /// The dispatcher knows runs that may fit free slots.
+    has_backlog: bool,
+}
+
+/// The slot of a run.
+pub(super) struct HeldSlot {
+    /// The attempt's token; `None` while the run is being assigned.
+    token: Option<AttemptToken>,
+    /// Permits that count this slot for its namespace and, if the run is a backfill, for the backfills.
+    _permits: (Permit, Option<Permit>),
+}
+
+/// Who has the slots, and who may have how many.
+#[derive(Default)]
+pub(super) struct SlotShares {
+    namespaces: Shares,
+    backfills: Shares,
+    /// The rule `running_max` of all namespaces with rules. Empty if none has a limit.
+    limits: BTreeMap<QuotaKey, Option<u64>>,
+}
+
+/// Returns the key under which the backfills of a namespace that need the same workers are counted.
+fn backfill_key(demands: &WorkerRequirements) -> QuotaKey {
+    let workers = (&demands.queue, &demands.placement.require, &demands.worker);
+    QuotaKey::from_name(&format!("{} {workers:?}", demands.namespace))
+}
+
+impl SlotShares {
+    fn take(&mut self, demands: &WorkerRequirements, token: Option<AttemptToken>) -> HeldSlot {
+        let backfill = demands.is_backfill.then(|| self.backfills.take(backfill_key(demands)));
+        let permits = (self.namespaces.take(QuotaKey::from_name(&demands.namespace)), backfill);
+        HeldSlot { token, _permits: permits }
+    }
+
+    fn limit(&self, namespace: &str) -> Option<u64> {
+        if self.limits.is_empty() {
+            return None;
+        }
+        let rule_of = |name: &str| self.limits.get(&QuotaKey::from_name(name)).copied();
+        rule_of(namespace).or_else(|| rule_of(DEFAULT_NAMESPACE))?
+    }
+}
+
+impl SessionEntry {
+    fn queue_names(&self) -> impl Iterator<Item = &str> {
+        let unnamed = serves_queue(&self.params.queues, None).then_some("");
+        self.params.queues.iter().map(String::as_str).chain(unnamed)
+    }
+
+    pub(super) fn meets_requirements(&self, demands: &WorkerRequirements) -> bool {
+        demands.allows_worker(
+            &self.params.worker,
+            &self.params.queues,
+            (&self.params.labels, self.params.dedicated),
+            &self.params.namespaces,
+        )
+    }
+
+    fn rank(&self, id: SessionId) -> Option<AssignmentRank> {
+        let has_place = self.accepts_runs() && self.used_slots() < self.params.slots + self.params.prefetch;
+        let has_lone_run = matches!(self.suspect, Some((_, Isolation::Alone)));
+        (has_place && !self.is_drained && !has_lone_run).then_some((self.free_slots() == 0, self.used_slots(), id))
+    }
+
+    /// Forgets the progress of runs without a slot, once no reservation can turn out to be theirs.
+    fn forget_progress_of_runs_without_slot(&mut self) {
+        if self.reserved == 0 {
+            self.progress.retain(|run, _| self.held.contains_key(run));
+        }
+    }
+}
+
+impl State {
+    /// Replaces the attempts of a session with those that the tables list. Planned ones stay.
+    pub(super) fn load_held_attempts(&mut self, view: &impl View, id: SessionId) -> Result<(), StorageFault> {
+        let (mut attempts, mut suspect) = (Vec::new(), None);
+        for run in state::runs_held_by(view, id)? {
+            if let Some(run) = state::read_run(view, run)?
+                && let Some((token, _)) = run.state.current_attempt_and_session()
+            {
+                suspect = suspect.or(run.isolation().map(|isolation| (run.id, isolation)));
+                attempts.push((run.id, self.shares.take(&WorkerRequirements::from_run(&run), Some(token))));
+            }
+        }
+        self.update_session(id, |entry| {
+            entry.held.retain(|_, slot| slot.token.is_none());
+            entry.suspect = suspect.or(entry.suspect.filter(|(run, _)| entry.held.contains_key(run)));
+            entry.held.extend(attempts);
+            entry.forget_progress_of_runs_without_slot();
+        });
+        Ok(())
+    }
+
+    /// Changes a session, and updates the index. `change` must leave its queues alone.
+    pub(super) fn update_session<T>(
+        &mut self,
+        id: SessionId,
+        change: impl FnOnce(&mut SessionEntry) -> T,
+    ) -> Option<T> {
+        let entry = self.sessions.get_mut(&id)?;
+        let (before, had_suspect) = (entry.rank(id), entry.suspect.is_some());
+        let result = change(entry);
+        if had_suspect && entry.suspect.is_none() {
+            self.index.freed.insert(id);
+        }
+        let after = entry.rank(id);
+        if before == after {
+            return Some(result);
+        }
+        for queue in entry.queue_names() {
+            let ranks = match self.index.by_queue.get_mut(queue) {
+                Some(ranks) => ranks,
+                None => self.index.by_queue.entry(queue.to_owned()).or_default(),
+            };
+            if let Some(rank) = before {
+                ranks.remove(&rank);
+            }
+            ranks.extend(after);
+            if ranks.is_empty() {
+                self.index.by_queue.remove(queue);
+            }
+        }
+        let has_slot = |rank: Option<AssignmentRank>| rank.map(|(is_full, ..)| !is_full);
+        if has_slot(before) < has_slot(after) {
+            self.index.freed.insert(id);
+        }
+        Some(result)
+    }
+}
+
+/// The locked slots of all workers.
+pub(crate) struct Slots<'a>(pub(super) MutexGuard<'a, State>);
+
+impl Slots<'_> {
+    /// Returns the best worker with a free slot: the one with most of the preferred labels, then one that need not be avoided, then the
+    /// least loaded one.
+    pub(in crate::leader) fn choose_worker(&self, demands: &WorkerRequirements) -> Option<SessionId> {
+        let mut best = None;
+        for (id, entry) in self.matching_workers(demands, false) {
+            let distance = demands.preference_penalty(&entry.params.worker, &entry.params.labels);
+            if distance == (0, false) {
+                return Some(id);
+            }
+            if best.is_none_or(|(nearest, _)| distance < nearest) {
+                best = Some((distance, id));
+            }
+        }
+        best.map(|(_, id)| id)
+    }
+
+    /// Returns the least loaded worker that can prefetch such a run. A worker that a `waiting` run needs for itself is left out.
+    pub(in crate::leader) fn choose_to_prefetch(
+        &self,
+        demands: &WorkerRequirements,
+        waiting: &[WorkerRequirements],
+    ) -> Option<SessionId> {
+        let is_spare =
+            |(_, entry): &(_, &SessionEntry)| !waiting.iter().any(|waiting| entry.meets_requirements(waiting));
+        self.matching_workers(demands, true).find(is_spare).map(|(id, _)| id)
+    }
+
+    /// Returns the workers that fit, of those with a free slot or of those that only prefetch.
+    fn matching_workers(
+        &self,
+        demands: &WorkerRequirements,
+        is_full: bool,
+    ) -> impl Iterator<Item = (SessionId, &SessionEntry)> {
+        // The worker of a child is found by its name.
+        let (named, ranks) = match &demands.worker {
+            Some(worker) => (self.0.by_name.get(worker), None),
+            None => (None, self.0.index.by_queue.get(demands.queue.as_deref().unwrap_or_default())),
+        };
+        let named = named.into_iter().flatten().filter_map(|id| self.0.sessions.get(id)?.rank(*id));
+        let ranks = ranks.into_iter().flat_map(move |ranks| ranks.range((is_full, 0, SessionId::default())..));
+        let ranks = ranks.take_while(move |rank| rank.0 == is_full).copied();
+        let ranks = ranks.chain(named.filter(move |rank| rank.0 == is_full));
+        let entries = ranks.filter_map(|(.., id)| Some((id, self.0.sessions.get(&id)?)));
+        entries.filter(|(_, entry)| {
+            entry.meets_requirements(demands) && (demands.isolation.is_none() || entry.suspect.is_none())
+        })
+    }
+
+    /// Chooses a worker for a run that does not exist yet, unless ready runs may be waiting for the free slots, or its namespace has a
+    /// limit. Only the dispatcher applies limits.
+    pub(in crate::leader) fn choose_for_new_run(&self, demands: &WorkerRequirements) -> Option<SessionId> {
+        let index = &self.0.index;
+        let is_unlimited = self.0.shares.limit(&demands.namespace).is_none();
+        (is_unlimited && !index.has_backlog && index.freed.is_empty()).then(|| self.choose_worker(demands))?
+    }
+
+    /// Returns the standing of a namespace among those that want a slot.
+    pub(in crate::leader) fn standing(&self, namespace: QuotaKey) -> Standing {
+        self.0.shares.namespaces.standing(namespace)
+    }
+
+    /// Whether such a run must wait although slots may be free: its namespace is at its limit, or it would take the last free slot for a
+    /// backfill that has one already.
+    pub(in crate::leader) fn is_beyond_share(&self, demands: &WorkerRequirements) -> bool {
+        let shares = &self.0.shares;
+        let is_reached = |most: u64| shares.namespaces.held_by(QuotaKey::from_name(&demands.namespace)) as u64 >= most;
+        let leaves_a_slot = || {
+            let workers = self.matching_workers(demands, false).take(2);
+            workers.map(|(_, entry)| entry.free_slots()).sum::<u32>() > 1
+        };
+        shares.limit(&demands.namespace).is_some_and(is_reached)
+            || (demands.is_backfill && shares.backfills.held_by(backfill_key(demands)) > 0 && !leaves_a_slot())
+    }
+
+    /// Reads the limits of namespaces. Runs at workers that this leader has not seen yet count towards them, too.
+    pub(in crate::leader) fn load_limits(&mut self, view: &impl View) -> Result<(), StorageFault> {
+        let had_none = std::mem::take(&mut self.0.shares.limits).is_empty();
+        let limits = state::running_limits(view)?;
+        if limits.iter().all(|(_, limit)| limit.is_none()) {
+            return Ok(());
+        }
+        let by_key = limits.iter().map(|(name, limit)| (QuotaKey::from_name(name), *limit));
+        self.0.shares.limits = by_key.collect();
+        if had_none { self.reload(view) } else { Ok(()) }
+    }
+
+    /// Whether a worker may take runs with these requirements.
+    pub(in crate::leader) fn matches_demands(&self, id: SessionId, demands: &WorkerRequirements) -> bool {
+        self.0.sessions.get(&id).is_some_and(|entry| entry.meets_requirements(demands))
+    }
+
+    /// Returns the queues of a worker, with the empty name for runs without one.
+    pub(in crate::leader) fn session_queues(&self, id: SessionId) -> impl Iterator<Item = &str> {
+        self.0.sessions.get(&id).into_iter().flat_map(SessionEntry::queue_names)
+    }
+
+    /// Returns the name of a session's worker.
+    pub(in crate::leader) fn session_worker(&self, id: SessionId) -> Option<&str> {
+        self.0.sessions.get(&id).map(|entry| entry.params.worker.as_str())
+    }
+
+    /// Whether a run has a slot of this worker.
+    pub(in crate::leader) fn holds(&self, id: SessionId, run: RunId) -> bool {
+        self.0.sessions.get(&id).is_some_and(|entry| entry.held.contains_key(&run))
+    }
+
+    /// Gives a slot to a run whose assignment is planned.
+    pub(in crate::leader) fn hold(&mut self, id: SessionId, run: RunId, demands: &WorkerRequirements) {
+        let slot = self.0.shares.take(demands, None);
+        self.0.update_session(id, |entry| {
+            entry.held.insert(run, slot);
+            entry.suspect = entry.suspect.or(demands.isolation.map(|isolation| (run, isolation)));
+        });
+    }
+
+    /// Gives an attempt the slot of its plan, or a new one.
+    pub(in crate::leader) fn hold_attempt(
+        &mut self,
+        id: SessionId,
+        run: RunId,
+        token: AttemptToken,
+        namespace: QuotaKey,
+    ) {
+        let token = Some(token);
+        if let Some(slot) = self.0.sessions.get_mut(&id).and_then(|entry| entry.held.get_mut(&run)) {
+            slot.token = token;
+            return;
+        }
+        let permits = (self.0.shares.namespaces.take(namespace), None);
+        self.0.update_session(id, |entry| entry.held.insert(run, HeldSlot { token, _permits: permits }));
+    }
+
+    /// Frees the slot of this attempt or plan. A later attempt of the same run keeps its own.
+    pub(in crate::leader) fn release(&mut self, id: SessionId, run: RunId, token: Option<AttemptToken>) {
+        self.0.update_session(id, |entry| {
+            if entry.held.get(&run).is_some_and(|slot| slot.token == token) {
+                entry.held.remove(&run);
+                entry.suspect.take_if(|(suspect, _)| *suspect == run);
+                entry.progress.remove(&run);
+            }
+        });
+    }
+
+    /// Frees the slots of the [`Reservation`](super::Reservation)s that were dropped.
+    pub(in crate::leader) fn end_reservations(&mut self) {
+        for id in std::mem::take(&mut self.0.ended_reservations) {
+            self.0.update_session(id, |entry| {
+                entry.reserved = entry.reserved.saturating_sub(1);
+                entry.forget_progress_of_runs_without_slot();
+            });
+        }
+    }
+
+    /// Returns the workers that got their first free slot, or place to prefetch, since the last call.
+    pub(in crate::leader) fn take_freed(&mut self) -> BTreeSet<SessionId> {
+        std::mem::take(&mut self.0.index.freed)
+    }
+
+    /// Notes whether the dispatcher knows runs that may fit free slots.
+    pub(in crate::leader) fn set_backlog(&mut self, has_backlog: bool) {
+        self.0.index.has_backlog = has_backlog;
+    }
+
+    /// Marks a worker as drained or not.
+    pub(in crate::leader) fn set_drained(&mut self, worker: &str, drained: bool) {
+        if drained {
+            self.0.drained.insert(worker.to_owned());
+        } else {
+            self.0.drained.remove(worker);
+        }
+        for id in self.0.by_name.get(worker).cloned().unwrap_or_default() {
+            self.0.update_session(id, |entry| entry.is_drained = drained);
+        }
+    }
+
+    /// Reads from the tables what missed effects would have said.
+    pub(in crate::leader) fn reload(&mut self, view: &impl View) -> Result<(), StorageFault> {
+        self.0.drained = state::drained_worker_names(view)?;
+        let is_drained =
+            |(id, entry): (&SessionId, &SessionEntry)| (*id, self.0.drained.contains(&entry.params.worker));
+        for (id, is_drained) in self.0.sessions.iter().map(is_drained).collect::<Vec<_>>() {
+            self.0.update_session(id, |entry| entry.is_drained = is_drained);
+            self.0.load_held_attempts(view, id)?;
+        }
+        Ok(())
+    }
+}

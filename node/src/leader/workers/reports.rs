@@ -1,0 +1,168 @@
+//! Worker reports. The dispatcher proposes them, through the internal queue that clients cannot fill. They are answered after commit.
+
+use super::link::Link;
+use crate::shared::SharedNodeState;
+use parking_lot::Mutex;
+use sched_core::Rejection;
+use sched_core::command::{CommandWithOrigin, Reply};
+use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_proto::convert::worker::attempt_to_wire;
+use sched_proto::worker::{Refused, ToWorker};
+use sched_raft::ProposeError;
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use tokio::sync::mpsc;
+
+/// Maximum number of queued reports. Further ones are dropped; workers repeat each report until it is answered.
+const QUEUE_MAX: usize = 64 * 1024;
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+pub(crate) enum ReportKind {
+    /// The attempt ended.
+    Ended,
+    /// The attempt was not started and never will be.
+    Refused,
+    /// The attempt waits for permission to start.
+    GrantWanted,
+}
+
+impl ReportKind {
+    pub(crate) fn ends_attempt(self) -> bool {
+        self != ReportKind::GrantWanted
+    }
+}
+
+/// A report, and the connection for its reply.
+pub(crate) struct Report {
+    pub(crate) kind: ReportKind,
+    pub(crate) session: SessionId,
+    pub(crate) link: Arc<Link>,
+    pub(crate) run: RunId,
+    pub(crate) token: AttemptToken,
+    /// Report as it is proposed.
+    pub(crate) item: CommandWithOrigin,
+}
+
+/// Identifies a report. It includes the session, so that one worker's report cannot suppress another worker's report as a duplicate.
+type ReportId = (ReportKind, SessionId, RunId, AttemptToken);
+
+/// Queue of reports from all connections.
+pub(crate) struct Queue {
+    tx: mpsc::Sender<Report>,
+    /// Unanswered reports. Repeats of them are dropped.
+    open: Mutex<HashSet<ReportId>>,
+}
+
+/// Returns a queue and its receiver.
+pub(crate) fn new_queue() -> (Queue, mpsc::Receiver<Report>) {
+    let (tx, rx) = mpsc::channel(QUEUE_MAX);
+    (Queue { tx, open: Mutex::default() }, rx)
+}
+
+impl Queue {
+    /// Queues a report without blocking, because a heartbeat may follow it.
+    pub(crate) fn push(&self, report: Report) {
+        let id = (report.kind, report.session, report.run, report.token);
+        if self.open.lock().insert(id) && self.tx.try_send(report).is_err() {
+            self.open.lock().remove(&id);
+        }
+    }
+}
+
+/// Answers proposed reports, with one message to each worker. Returns those that must be proposed again.
+pub(crate) fn answer_all(
+    shared: &SharedNodeState,
+    queue: &Queue,
+    reports: Vec<Report>,
+    results: Vec<Result<Reply, ProposeError>>,
+) -> Vec<Report> {
+    let mut again = Vec::new();
+    let mut answers: BTreeMap<SessionId, (Arc<Link>, ToWorker)> = BTreeMap::new();
+    for (report, result) in reports.into_iter().zip(results) {
+        if result.as_ref().is_err_and(is_retryable) {
+            again.push(report);
+            continue;
+        }
+        queue.open.lock().remove(&(report.kind, report.session, report.run, report.token));
+        // If another node leads, the worker finds that node and reports there.
+        if !matches!(result, Err(ProposeError::NotLeader { .. } | ProposeError::Stopped)) {
+            answer_report(shared, &report, result, &mut answers);
+        }
+    }
+    for (link, message) in answers.into_values() {
+        link.send(message);
+    }
+    again
+}
+
+/// Repeating a proposal is safe, because `apply` checks the report's token.
+fn is_retryable(e: &ProposeError) -> bool {
+    matches!(
+        e,
+        ProposeError::Unknown { .. }
+            | ProposeError::Overloaded { .. }
+            | ProposeError::Reject(Rejection::WrongTerm { .. } | Rejection::Overloaded { .. })
+    )
+}
+
+fn answer_report(
+    shared: &SharedNodeState,
+
+    report: &Report,
+    result: Result<Reply, ProposeError>,
+    answers: &mut BTreeMap<SessionId, (Arc<Link>, ToWorker)>,
+) {
+    let (run, token) = (report.run, report.token);
+    let (_, message) = answers.entry(report.session).or_insert_with(|| (report.link.clone(), ToWorker::default()));
+    match (report.kind, result) {
+        (_, Err(ProposeError::Reject(reject @ Rejection::OtherJournal { .. }))) => {
+            // The rest of the batch no longer matters to this worker.
+            report.link.send_and_close(restored_journal_refusal(shared, &reject.to_string()));
+        }
+        (ReportKind::GrantWanted, Ok(_)) => message.granted.push(attempt_to_wire(run, token)),
+        (ReportKind::GrantWanted, Err(e)) => {
+            tracing::info!(%run, attempt = %token, error = %e, "start not granted");
+            message.kills.push(attempt_to_wire(run, token));
+        }
+        (kind, Ok(reply)) => {
+            message.recorded.push(attempt_to_wire(run, token));
+            match kind {
+                ReportKind::Refused => shared.counters.nacked.add(1),
+                _ => shared.counters.completed.add(1),
+            }
+            if reply == (Reply::Completed { current: false }) {
+                shared.counters.stale.add(1);
+                tracing::info!(%run, attempt = %token, "stale report");
+            }
+        }
+        // The session has ended, or its token is no longer valid. The worker notices, opens a new session and reports there.
+        (_, Err(ProposeError::Reject(Rejection::NoSession { .. } | Rejection::Unauthenticated { .. }))) => {}
+        // Answer it as recorded, or the worker would repeat it forever.
+        (_, Err(e)) => {
+            shared.counters.reports_refused.add(1);
+            tracing::error!(%run, attempt = %token, session = %report.session, error = %e, "report refused");
+            message.recorded.push(attempt_to_wire(run, token));
+        }
+    }
+}
+
+/// Returns the last message to a worker with a restored or copied journal.
+pub(crate) fn restored_journal_refusal(shared: &SharedNodeState, reason: &str) -> ToWorker {
+    shared.counters.journals_refused.add(1);
+    tracing::error!(error = %reason, "worker journal refused");
+    let refused = Refused { reason: reason.to_owned(), retry_after_ms: 1, new_journal: true };
+    ToWorker { refused: Some(refused), ..ToWorker::default() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn temporarily_rejected_report_is_retryable() {
+        let full = Rejection::overloaded("too many changes in one entry", 100);
+        assert!(is_retryable(&ProposeError::Reject(full)));
+        let ended = Rejection::NoSession { session: SessionId::default() };
+        assert!(!is_retryable(&ProposeError::Reject(ended)));
+    }
+}

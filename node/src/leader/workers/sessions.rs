@@ -1,0 +1,401 @@
+//! The leader's side of worker streams. A Hello opens a session; then reports come in and runs go out.
+//!
+//! All that a worker asks for is proposed under its token. `apply` decides which names, queues and labels the token allows, and a revoked
+//! token has no effect. The stream ends with it.
+
+use super::link::Link;
+use super::registry::{HEARTBEAT_INTERVAL, LEASE_DURATION, SessionParams, redirect_message, refusal_message};
+use super::reports::{Report, ReportKind, restored_journal_refusal};
+use crate::auth::{self, Caller};
+use crate::leader::effects::{assigned_runs_message, send_in_parts};
+use crate::leader::{LeaderTerm, Leadership, propose_item};
+use crate::shared::{SharedNodeState, StopOnFault};
+use crate::{state, status};
+use sched_core::access::{Access, Principal};
+use sched_core::call::Call;
+use sched_core::command::{Command, CommandWithOrigin, Reply};
+use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::limits::{LABELS_MAX, SESSION_ATTEMPT_TOKENS_MAX};
+use sched_core::run::truncate_reason;
+use sched_core::tables::View;
+use sched_core::task::validate;
+use sched_core::text::truncate_for_message;
+use sched_core::workers::session::{HeldAttemptAction, JournalPosition, Session};
+use sched_core::{NodeId, StorageFault};
+use sched_proto::convert::worker::{
+    attempt_from_wire, attempt_to_wire, journal_position_from_wire, result_from_wire, session_open_from_wire,
+    session_to_wire,
+};
+use sched_proto::v1::{Failure, FailureKind};
+use sched_proto::worker::{Attempt, Completed, FromWorker, Nack, Progress, ToWorker, Welcome};
+use sched_proto::{convert, v1, worker as pb};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
+use tokio_stream::wrappers::ReceiverStream;
+use tonic::{Status, Streaming};
+
+/// A connection that sends no Hello within this time is closed.
+const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
+/// A connection without messages for this long is dead. The lease of its session has expired by then.
+const SILENCE_MAX: Duration = Duration::from_secs(12);
+/// Retry delay for workers refused for a temporary reason, in milliseconds.
+const RETRY_AFTER_MS: u32 = 500;
+
+/// Serves the stream of a worker in the background, and returns the messages for that worker.
+pub(crate) fn serve_stream(
+    leadership: Arc<Leadership>,
+    caller: Caller,
+    inbound: Streaming<FromWorker>,
+) -> ReceiverStream<Result<ToWorker, Status>> {
+    let (link, rx) = Link::new();
+    // The task ends with the worker's stream, when the link is closed, or after a silence. The response stream ends with the task.
+    tokio::spawn(async move { serve_worker_connection(&leadership, caller, inbound, link).await });
+    ReceiverStream::new(rx)
+}
+
+async fn serve_worker_connection(
+    leadership: &Leadership,
+    caller: Caller,
+    mut inbound: Streaming<FromWorker>,
+    link: Arc<Link>,
+) {
+    let shared = &*leadership.auth.shared;
+    let Ok(Ok(Some(first))) = timeout(HELLO_TIMEOUT, inbound.message()).await else {
+        return;
+    };
+    let Some(term) = leadership.term() else {
+        link.send_and_close(redirect_message(shared.remote_leader_address().unwrap_or_default()));
+        return;
+    };
+    let mut revoked = pin!(auth::wait_for_revocation(shared, caller.principal, Call::Connect));
+    let Some(hello) = first.hello else {
+        return link.send_and_close(refusal_message("the first message must be a Hello", 0));
+    };
+    let connected = match open_session(&term, &caller, hello, &link).await {
+        Ok(connected) => connected,
+        Err(failure) => {
+            if matches!(failure.kind(), FailureKind::Denied | FailureKind::Unauthenticated) {
+                leadership.auth.usage().record_refusal(Some(caller.principal), caller.address, Call::Connect);
+            }
+            return link.send_and_close(last_message(shared, failure));
+        }
+    };
+    let session = connected.session;
+    loop {
+        let message = tokio::select! {
+            () = link.wait_closed() => break,
+            refusal = &mut revoked => {
+                tracing::warn!(%session, worker = connected.worker, reason = refusal.message(), "worker lost its access");
+                // A node's own worker returns with the new cluster key.
+                link.send_and_close(refusal_message(refusal.message(), RETRY_AFTER_MS));
+                break;
+            }
+            message = timeout(SILENCE_MAX, inbound.message()) => message,
+        };
+        match message {
+            Ok(Ok(Some(message))) => connected.handle_message(&term, message).await,
+            Ok(Ok(None)) => break,
+            Ok(Err(e)) => {
+                tracing::debug!(worker = connected.worker, error = %e, "worker connection broken");
+                break;
+            }
+            Err(_) => {
+                tracing::info!(worker = connected.worker, "worker connection timed out");
+                break;
+            }
+        }
+    }
+    term.registry.detach_link(session, &link);
+    tracing::info!(%session, worker = connected.worker, term = term.number, "worker disconnected");
+}
+
+/// An opening of a session, by a stream or by polls.
+pub(crate) struct WorkerConnection {
+    caller: Caller,
+    pub(crate) session: SessionId,
+    /// Log position of its opening.
+    pub(crate) opened_at_position: AttemptToken,
+    worker: String,
+    pub(crate) link: Arc<Link>,
+}
+
+/// Returns a worker's command as it is proposed.
+fn worker_proposal_item(caller: &Caller, command: Command) -> CommandWithOrigin {
+    CommandWithOrigin {
+        principal: caller.principal,
+        address: caller.address,
+        ..CommandWithOrigin::from_leader(command)
+    }
+}
+
+/// Returns the last message of a stream whose session was not opened.
+fn last_message(shared: &SharedNodeState, failure: Failure) -> ToWorker {
+    match failure.kind() {
+        FailureKind::NotLeader => redirect_message(failure.leader),
+        FailureKind::OtherJournal => restored_journal_refusal(shared, &failure.message),
+        FailureKind::Invalid => refusal_message(failure.message, 0),
+        kind if convert::is_retryable(kind) => refusal_message(failure.message, RETRY_AFTER_MS),
+        _ => refusal_message(failure.message, 10 * RETRY_AFTER_MS),
+    }
+}
+
+/// Returns the refusal for a worker of another cluster. Its journal may hold attempts with the same tokens, which it would never start.
+fn refuse_other_cluster(shared: &SharedNodeState, hello: &pb::Hello) -> Option<Failure> {
+    let own = shared.cluster_id();
+    if hello.cluster.is_empty() || hello.cluster == own {
+        return None;
+    }
+    let (worker, theirs) = (truncate_for_message(&hello.worker), truncate_for_message(&hello.cluster));
+    shared.counters.workers_refused.add(1);
+    tracing::warn!(worker, cluster = theirs, "worker of another cluster refused");
+    let reason = format!(
+        "this is cluster {own}, and worker {worker:?} belongs to cluster {theirs}: let it join its own cluster, or start it with an \
+         empty folder"
+    );
+    Some(convert::failure(FailureKind::WrongState, reason))
+}
+
+/// Whether the token of the session `holder` would also allow the new session. A token with fewer rights must not block a worker's name by
+/// taking it first.
+fn could_holder_open(
+    view: &impl View,
+    holder: SessionId,
+    worker: &str,
+    labels: &BTreeMap<String, String>,
+    queues: &BTreeSet<String>,
+) -> Result<bool, StorageFault> {
+    let Some(holder) = state::session(view, holder)? else {
+        return Ok(false);
+    };
+    let access = Access::read(view, holder.principal)?;
+    Ok(access.is_ok_and(|access| access.check_worker(worker, labels, queues).is_ok()))
+}
+
+fn invalid_hello(problem: impl ToString) -> Failure {
+    convert::failure(FailureKind::Invalid, problem.to_string())
+}
+
+/// Opens the session and binds the connection to it.
+pub(crate) async fn open_session(
+    term: &LeaderTerm,
+    caller: &Caller,
+    hello: pb::Hello,
+    link: &Arc<Link>,
+) -> Result<WorkerConnection, Failure> {
+    if hello.node.is_some() && matches!(caller.principal, Principal::Token(_)) {
+        return Err(invalid_hello("only a node's own worker is part of a node, and it has the cluster key"));
+    }
+    if let Some(refusal) = refuse_other_cluster(term, &hello) {
+        return Err(refusal);
+    }
+    // The removed node stops as soon as it learns of its removal. Its worker may still finish and report what it runs.
+    let is_removed = hello.node.is_some_and(|node| term.replica.is_removed(NodeId(node)));
+    if is_removed && hello.held.is_empty() {
+        let reason = "its node was removed from the cluster";
+        return Err(convert::failure(FailureKind::WrongState, reason));
+    }
+    let (draining, prefetch, dedicated) = (hello.draining || is_removed, hello.prefetch, hello.dedicated);
+    let command = session_open_from_wire(hello).map_err(invalid_hello)?;
+    let Command::SessionOpen { worker, journal, slots, labels, queues, .. } = &command else {
+        return Err(invalid_hello("the Hello is invalid"));
+    };
+    validate::validate_name("worker", worker).map_err(invalid_hello)?;
+    if labels.len() > LABELS_MAX {
+        return Err(invalid_hello(format!("labels: {} given, at most {LABELS_MAX}", labels.len())));
+    }
+    for (label, value) in labels {
+        validate::validate_name("labels", label).map_err(invalid_hello)?;
+        validate::validate_text("labels", value).map_err(invalid_hello)?;
+    }
+    for queue in queues {
+        validate::validate_name("queues", queue).map_err(invalid_hello)?;
+    }
+    let namesakes = term.registry.namesakes(worker, *journal, &caller.access.rights.namespaces);
+    let is_no_lesser = |holder| could_holder_open(&term.replica.view(), holder, worker, labels, queues).or_stop();
+    if namesakes.into_iter().any(is_no_lesser) {
+        term.counters.workers_refused.add(1);
+        tracing::warn!(worker, "worker refused: its name is in use");
+        let reason = format!("another worker named {worker:?} is connected; give this one a name of its own");
+        return Err(convert::failure(FailureKind::NameTaken, reason));
+    }
+    let (journal, slots) = (*journal, *slots);
+    let (labels, queues) = (labels.clone(), queues.clone());
+    let (id, opened_at_position, dispositions) = match propose_item(term, worker_proposal_item(caller, command)).await {
+        Ok(Reply::Session { id, opened_at_position, dispositions }) => (id, opened_at_position, dispositions),
+        Ok(_) => {
+            return Err(convert::failure(FailureKind::Internal, "unexpected reply to the opening of a session"));
+        }
+        Err(e) => return Err(status::to_failure(&e)),
+    };
+    // `apply` has decided its name and its namespaces.
+    let Some(Session { worker, namespaces, .. }) = state::session(&term.replica.view(), id).or_stop() else {
+        return Err(convert::failure(FailureKind::OutcomeUnknown, "the session has ended; open it again"));
+    };
+    // Queue the welcome before registering the connection, so that no other message comes first.
+
+    link.send(welcome_message(term, id, &dispositions));
+    let opened = SessionParams {
+        worker: worker.clone(),
+        journal,
+        labels,
+        slots,
+        prefetch,
+        queues,
+        namespaces,
+        draining,
+        opened_at_position,
+        dedicated,
+    };
+    if !term.registry.attach_link(id, opened, link, || term.replica.view()).or_stop() {
+        return Err(convert::not_leader(term.remote_leader_address().as_deref()));
+    }
+    // Later commits are sent as they happen; earlier ones are in this view. Some may be sent twice.
+    let view = term.replica.view();
+    let known: HashSet<(RunId, AttemptToken)> = dispositions.iter().map(|(run, token, _)| (*run, *token)).collect();
+    let held = assigned_runs_message(term, &view, id, |run, token| known.contains(&(run, token))).or_stop();
+    send_in_parts(link, held);
+    tracing::info!(session = %id, worker, slots, held = known.len(), term = term.number, "worker connected");
+    Ok(WorkerConnection { caller: caller.clone(), session: id, opened_at_position, worker, link: link.clone() })
+}
+
+/// Returns the first message of a session. It says what becomes of the attempts that the worker holds; those that it does not name
+/// continue.
+fn welcome_message(
+    term: &LeaderTerm,
+    id: SessionId,
+    dispositions: &[(RunId, AttemptToken, HeldAttemptAction)],
+) -> ToWorker {
+    let with = |kinds: &[HeldAttemptAction]| {
+        let named = dispositions.iter().filter(|(_, _, disposition)| kinds.contains(disposition));
+        named.map(|(run, token, _)| attempt_to_wire(*run, *token)).collect()
+    };
+    ToWorker {
+        welcome: Some(Welcome {
+            session: Some(session_to_wire(id)),
+            term: term.number,
+            lease_ms: u32::try_from(LEASE_DURATION.as_millis()).unwrap_or(u32::MAX),
+            heartbeat_ms: u32::try_from(HEARTBEAT_INTERVAL.as_millis()).unwrap_or(u32::MAX),
+            cluster: term.cluster_id(),
+        }),
+        recorded: with(&[HeldAttemptAction::Recorded]),
+        kills: with(&[HeldAttemptAction::Kill, HeldAttemptAction::Stale]),
+        ..ToWorker::default()
+    }
+}
+
+impl WorkerConnection {
+    /// Handles one batch, in the order that the protocol defines.
+    pub(crate) async fn handle_message(&self, term: &LeaderTerm, message: FromWorker) {
+        let position = match journal_position_from_wire(message.journal_position.as_ref()) {
+            Ok(position) => position,
+            Err(e) => return tracing::warn!(worker = self.worker, error = %e, "invalid message from worker"),
+        };
+        for request in &message.grant_requests {
+            if let Some((run, token)) = self.parse_attempt(Some(request)) {
+                let command = Command::Grant { run, token, session: self.session, position };
+                self.queue_report(term, ReportKind::GrantWanted, run, token, command);
+            }
+        }
+        for completed in message.completed {
+            self.handle_completed(term, completed, position);
+        }
+        for nack in message.nacks {
+            self.handle_nack(term, nack, position);
+        }
+        for progress in message.progress {
+            self.handle_progress(term, progress);
+        }
+        for chunk in message.output {
+            self.link.deliver_output(chunk);
+        }
+        if let Some(goodbye) = message.goodbye {
+            term.registry.drain(self.session, &self.link);
+            tracing::info!(worker = self.worker, empty = goodbye.empty, "worker leaving");
+            if goodbye.empty {
+                self.close(term, &goodbye.kept).await;
+            }
+        }
+        if let Some(heartbeat) = message.heartbeat {
+            term.registry.record_heartbeat(self.session, &self.link, heartbeat.seq);
+        }
+    }
+
+    fn parse_attempt(&self, attempt: Option<&Attempt>) -> Option<(RunId, AttemptToken)> {
+        let read = attempt_from_wire(attempt);
+        read.inspect_err(|e| tracing::warn!(worker = self.worker, error = %e, "invalid attempt id from worker")).ok()
+    }
+
+    fn queue_report(&self, term: &LeaderTerm, kind: ReportKind, run: RunId, token: AttemptToken, command: Command) {
+        let (session, link) = (self.session, self.link.clone());
+        term.reports.push(Report {
+            kind,
+            session,
+            link,
+            run,
+            token,
+            item: worker_proposal_item(&self.caller, command),
+        });
+    }
+
+    fn handle_completed(&self, term: &LeaderTerm, completed: Completed, position: Option<JournalPosition>) {
+        let Some((run, token)) = self.parse_attempt(completed.attempt.as_ref()) else {
+            return;
+        };
+        match result_from_wire(completed.result.unwrap_or_default()) {
+            Ok(result) => {
+                let command =
+                    Command::Complete { run, token, session: self.session, position, result: Box::new(result) };
+                self.queue_report(term, ReportKind::Ended, run, token, command);
+            }
+            Err(e) => {
+                tracing::warn!(worker = self.worker, %run, attempt = %token, error = %e, "invalid result from worker")
+            }
+        }
+    }
+
+    fn handle_nack(&self, term: &LeaderTerm, nack: Nack, position: Option<JournalPosition>) {
+        let Some((run, token)) = self.parse_attempt(nack.attempt.as_ref()) else {
+            return;
+        };
+        let reason = truncate_reason(&nack.reason).to_owned();
+        let session = self.session;
+        let command = if position.is_some() {
+            Command::NotStarted { run, token, session, position, reason }
+        } else {
+            Command::Nack { run, token, session, reason }
+        };
+        self.queue_report(term, ReportKind::Refused, run, token, command);
+    }
+
+    fn handle_progress(&self, term: &LeaderTerm, progress: Progress) {
+        let Some((run, token)) = self.parse_attempt(progress.attempt.as_ref()) else {
+            return;
+        };
+        let progress = v1::Progress {
+            percent: progress.percent.map(|percent| percent.min(100)),
+            message: truncate_reason(&progress.message).to_owned(),
+            reported_at_unix_ms: term.clock.now().as_millis(),
+        };
+        term.registry.record_progress(self.session, run, token, progress);
+    }
+
+    /// Closes the session of a worker that has left. Runs that were assigned while it said goodbye start elsewhere without waiting for a
+    /// lease. Those that it has `kept` wait for its return.
+    async fn close(&self, shared: &SharedNodeState, kept: &[Attempt]) {
+        let (session, opened_at_position) = (self.session, self.opened_at_position);
+        let kept = kept.iter().take(SESSION_ATTEMPT_TOKENS_MAX);
+        let kept: BTreeSet<RunId> = kept.filter_map(|kept| Some(self.parse_attempt(Some(kept))?.0)).collect();
+        let close = worker_proposal_item(&self.caller, Command::SessionClose { session, opened_at_position, kept });
+        loop {
+            match propose_item(shared, close.clone()).await {
+                Ok(Reply::Count { more: true, .. }) => {}
+                Ok(_) => return self.link.send_and_close(refusal_message("closed", 1)),
+                // The worker has returned, or the lease will expire instead.
+                Err(e) => return tracing::info!(%session, error = %e, "session not closed"),
+            }
+        }
+    }
+}

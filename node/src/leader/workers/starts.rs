@@ -1,0 +1,238 @@
+//! What a worker gets to start an attempt: the run, the rules of its namespace, and the secrets that its action names.
+//!
+//! The rules may be newer than the task, so they are checked again. An attempt that they forbid ends without a start, and the reason names
+//! the rule. Secrets are decrypted only here, for the worker that has the attempt.
+
+use super::reports::{Report, ReportKind};
+use crate::keys::secrets::{self as sealed, SecretId};
+use crate::leader::{LeaderTerm, traces};
+use crate::shared::SharedNodeState;
+use crate::state;
+use bytes::Bytes;
+use sched_core::access::{NamespaceRules, Secret};
+use sched_core::command::{Command, CommandWithOrigin};
+use sched_core::ids::{AttemptToken, RunId, SessionId};
+use sched_core::run::{RunResult, Verdict};
+use sched_core::tables::{Key, View, read_record};
+use sched_core::task::{DeliveryGuarantee, TaskSpec, with_param_defaults};
+use sched_core::{Rejection, StorageFault};
+use sched_proto::action::{Action, secret_names, with_action_summary};
+use sched_proto::convert::access::rules_to_wire;
+use sched_proto::convert::to_wire::{run_id, trigger_params};
+use sched_proto::convert::worker::{attempt_to_wire, delivery_to_wire, traceparent};
+use sched_proto::params::action_for_run;
+use sched_proto::v1::Param;
+use sched_proto::worker::Run;
+use std::collections::HashMap;
+
+/// An attempt that was assigned to a session.
+#[derive(Clone, Copy)]
+pub(crate) struct AssignedAttempt {
+    pub(crate) run: RunId,
+    pub(crate) token: AttemptToken,
+    pub(crate) session: SessionId,
+}
+
+impl AssignedAttempt {
+    /// Returns the message that starts the attempt. Returns `None` if the attempt is no longer current, or must not start. Then its end is
+    /// reported.
+    pub(crate) fn build_start_message(self, term: &LeaderTerm, view: &impl View) -> Result<Option<Run>, StorageFault> {
+        let Self { run: id, token, session } = self;
+        let run =
+            state::read_run(view, id)?.filter(|run| run.state.current_attempt_and_session() == Some((token, session)));
+        let Some(run) = run else { return Ok(None) };
+        let Some(mut task) = state::task(view, id.task)? else {
+            return Err(StorageFault::Inconsistent(format!("running run {id} has no task")));
+        };
+        let Some(attempt) = run.attempts.iter().find(|attempt| attempt.token == token) else {
+            return Err(StorageFault::Inconsistent(format!("running run {id} has no attempt {token}")));
+        };
+        let status = state::read_task_status(view, id.task)?;
+        let may_overlap = status.as_ref().is_some_and(|status| !run.is_exclusive(status));
+        // The task may have changed since the assignment. A worker that was chosen for the old queue or labels must not get the new secrets
+        // or payload.
+        let require = status.map(|status| status.policy.run.placement.require);
+        if run.queue != task.spec.action.queue || require.is_some_and(|new| new != run.policy.placement.require) {
+            let reason = "its task has got another queue, kind of action or required label".to_owned();
+            // A snoozed run moves to the new place. A child stays with its worker.
+            let verdict = match run.parent() {
+                None => Verdict::Snooze { delay_ms: 1, reason },
+                Some(_) => Verdict::Failure { reason },
+            };
+            self.end_without_start(term, verdict);
+            return Ok(None);
+        }
+        let rules = NamespaceRules::read(view, &run.namespace)?;
+        let secrets = match check_rules_and_load_secrets(term, view, &run.namespace, &rules, &task.spec.action.bytes)? {
+            Ok(secrets) => secrets,
+            Err(reason) => {
+                self.end_without_start(term, Verdict::Failure { reason });
+                return Ok(None);
+            }
+        };
+        let delivery =
+            if attempt.at_most_once { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce };
+        let parent = run.parent().map(|parent| state::read_run(view, parent)).transpose()?.flatten();
+        // A child has neither parameters nor inputs of its own.
+        let whole = parent.as_ref().unwrap_or(&run);
+        let inputs = whole.inputs.iter().map(|(task, result)| (task.clone(), Bytes::copy_from_slice(result)));
+        let (action, params) = match fill_in_params(&mut task.spec, &whole.params) {
+            Ok(filled) => filled,
+            Err(refusal) => {
+                let reason = refusal.to_string();
+                self.end_without_start(term, Verdict::Failure { reason });
+                return Ok(None);
+            }
+        };
+        let trace = traces::attempt_trace_context(term, &run, &task);
+        Ok(Some(Run {
+            attempt: Some(attempt_to_wire(id, token)),
+            namespace: task.spec.namespace,
+            task_name: task.spec.name.unwrap_or_default(),
+            scheduled_at_ms: run.occurrence_time().as_millis(),
+            attempt_number: run.attempts_count,
+            action: action.into(),
+            // The policies at the time of the assignment: the task may have changed since.
+            time_limit_ms: attempt.time_limit_ms,
+            params,
+            inputs: inputs.collect(),
+            follows: run.upstream_run().map(run_id),
+            worker: run.required_worker().unwrap_or_default().to_owned(),
+            delivery: delivery_to_wire(delivery).into(),
+            lease_ms: attempt.lease_ms,
+            may_overlap,
+            can_be_followed: attempt.can_reattach,
+            only_follows: run.reattach_try == Some(run.tries),
+            last_result: run.result.into(),
+            rules: Some(rules_to_wire(&rules)),
+            secrets,
+            try_number: run.tries,
+            traceparent: traceparent(trace),
+        }))
+    }
+
+    /// Reports the end of an attempt that must not start. If its worker is not connected, this is repeated when it is back.
+    fn end_without_start(self, term: &LeaderTerm, verdict: Verdict) {
+        let Self { run, token, session } = self;
+        let Some(link) = term.registry.session_link(session) else {
+            return;
+        };
+        tracing::warn!(%run, attempt = %token, ?verdict, "attempt not started");
+        let now = term.clock.now();
+        let command = Command::Complete {
+            run,
+            token,
+            session,
+            position: None,
+            result: Box::new(RunResult {
+                verdict,
+                exit_code: None,
+                started_at: now,
+                ended_at: now,
+                output_tail: Vec::new(),
+                result: Vec::new(),
+                usage: None,
+            }),
+        };
+        term.reports.push(Report {
+            kind: ReportKind::Ended,
+            session,
+            link,
+            run,
+            token,
+            item: CommandWithOrigin::from_leader(command),
+        });
+    }
+}
+
+/// Takes the encoded action of a task, with the values of a run in it. A parameter that is newer than the run has its default.
+fn fill_in_params(task: &mut TaskSpec, values: &[(String, String)]) -> Result<(Vec<u8>, Vec<Param>), Rejection> {
+    if task.params.is_empty() {
+        return Ok((std::mem::take(&mut task.action.bytes), trigger_params(values)));
+    }
+    let values = with_param_defaults(&task.params, values);
+    Ok((action_for_run(task, &values)?.encode_unchecked()?.bytes, trigger_params(&values)))
+}
+
+/// Values of secrets, by name.
+type SecretValues = HashMap<String, Bytes>;
+
+/// Checks an action against the rules of its namespace, and decrypts its secrets. The inner error says why it must not start.
+fn check_rules_and_load_secrets(
+    shared: &SharedNodeState,
+    view: &impl View,
+    namespace: &str,
+    rules: &NamespaceRules,
+    action: &[u8],
+) -> Result<Result<SecretValues, String>, StorageFault> {
+    let Ok(action) = Action::decode(action) else {
+        // The action is from a newer release. The worker that understands it checks the rules.
+        return Ok(Ok(SecretValues::new()));
+    };
+    if let Err(refusal) = with_action_summary(&action, |activity| rules.check(namespace, activity)) {
+        return Ok(Err(refusal.to_string()));
+    }
+    let mut values = SecretValues::new();
+    for name in secret_names(&action) {
+        match decrypt_secret(shared, view, namespace, name, |secret| may_use_secret(secret, &action))? {
+            Ok(value) => drop(values.insert(name.to_owned(), value)),
+            Err(problem) => return Ok(Err(format!("secret {name:?} {problem}"))),
+        }
+    }
+    Ok(Ok(values))
+}
+
+/// Decrypts a secret. The inner error says why it cannot be used.
+pub(crate) fn decrypt_secret(
+    shared: &SharedNodeState,
+    view: &impl View,
+    namespace: &str,
+    name: &str,
+    may_get: impl Fn(&Secret) -> bool,
+) -> Result<Result<Bytes, String>, StorageFault> {
+    let secret = match find_secret(view, namespace, name, may_get)? {
+        Ok(secret) => secret,
+        Err(problem) => return Ok(Err(problem)),
+    };
+    let place = SecretId { namespace, name, version: secret.version };
+    let key = sealed::key_for_epoch(&shared.keys, &state::read_cluster_key_record(view)?, secret.value.epoch);
+    let opened = key.and_then(|key| sealed::decrypt(&key, place, &secret.value));
+    Ok(match opened {
+        // The plaintext is zeroed when the message is dropped.
+        Some(value) => Ok(Bytes::from_owner(value)),
+        None => Err("cannot be decrypted: the cluster has lost the key for it; set it again".to_owned()),
+    })
+}
+
+/// Reads a secret. The inner error says why it cannot be used.
+pub(crate) fn find_secret(
+    view: &impl View,
+    namespace: &str,
+    name: &str,
+    may_get: impl Fn(&Secret) -> bool,
+) -> Result<Result<Secret, String>, StorageFault> {
+    let secret: Option<Secret> = read_record(view, &Key::Secret(namespace, name))?;
+    Ok(match secret {
+        Some(secret) if may_get(&secret) => Ok(secret),
+        Some(secret) => Err(format!(
+            "is only for http tasks to {}, without a header Host, X-Forwarded-Host or Forwarded; a host alone means HTTPS on port 443",
+            secret.hosts
+        )),
+        None => Err(format!("does not exist in namespace {namespace:?}; create it with `schedcli secret set`")),
+    })
+}
+
+/// Whether the action may get a secret that is only for some hosts.
+pub(crate) fn may_use_secret(secret: &Secret, action: &Action) -> bool {
+    // A proxy in front of the allowed host would pass the request on to the site that such a header names.
+    let is_host = |name: &String| {
+        ["host", "x-forwarded-host", "forwarded"].contains(&name.to_ascii_lowercase().replace('_', "-").as_str())
+    };
+    if let Action::Http(http) = action
+        && !http.headers.iter().any(|header| is_host(&header.name))
+        && !http.secret_headers.keys().any(is_host)
+    {
+        return sealed::may_send_to(&secret.hosts, &http.url);
+    }
+    secret.hosts.is_any()
+}
