@@ -4,7 +4,8 @@
 //! else that it prints is shown when it fails. `scripts/setup.sh test` installs what they need.
 
 use anyhow::{Context, Result, bail, ensure};
-use sched_tests::{Cluster, Plan, binaries, figures, is_prove_run, scenario, tasks};
+use sched_tests::load::figures;
+use sched_tests::{Cluster, Plan, binaries, is_prove_run, scenario, tasks};
 use serde_json::json;
 use std::process::Stdio;
 use std::time::Duration;

@@ -2,7 +2,7 @@
 //! release until the cluster is upgraded.
 
 use anyhow::{Context, Result, ensure};
-use sched_tests::feed::{Feed, FeedResults};
+use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::wait::eventually;
 use sched_tests::{Cluster, Plan, Recorder, binaries, scenario};
 use std::sync::Arc;

@@ -6,9 +6,9 @@ use sched_proto::v1;
 use sched_proto::v1::schedule::Form;
 use sched_proto::v1::scheduler_client::SchedulerClient;
 use sched_tests::keys::Link;
-use sched_tests::load::{Lateness, Meter, Report};
+use sched_tests::load::{Lateness, Meter, Report, figures};
 use sched_tests::stats::Samples;
-use sched_tests::{Cluster, Plan, figures, promptly, tasks};
+use sched_tests::{Cluster, Plan, promptly, tasks};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
 

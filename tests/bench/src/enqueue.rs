@@ -2,7 +2,7 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::Result;
-use sched_tests::figures::{WRITERS, closed_load};
+use sched_tests::load::figures::{WRITERS, closed_load};
 use sched_tests::load::{Report, SubmitMode};
 use sched_tests::{Cluster, Plan};
 

@@ -4,7 +4,8 @@ use super::{Settings, cycle, due};
 use anyhow::{Context, Result};
 use sched_proto::v1;
 use sched_proto::v1::schedule::Form;
-use sched_tests::{Cluster, Plan, figures, tasks};
+use sched_tests::load::figures;
+use sched_tests::{Cluster, Plan, tasks};
 use std::path::Path;
 use std::time::{Duration, Instant};
 

@@ -2,7 +2,7 @@
 
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result};
-use sched_tests::figures::{PAYLOAD_BYTES, WRITERS, closed_load};
+use sched_tests::load::figures::{PAYLOAD_BYTES, WRITERS, closed_load};
 use sched_tests::load::{Enqueue, SubmitMode};
 use sched_tests::{Cluster, Plan};
 use serde_json::Value;

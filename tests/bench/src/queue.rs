@@ -4,7 +4,7 @@ use super::long::{LongQueue, disk_bytes};
 use super::{Figure, Row, Settings};
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
-use sched_tests::figures::{self, BACKGROUND_ENQUEUES_PER_SECOND, PAYLOAD_BYTES, background_load};
+use sched_tests::load::figures::{self, BACKGROUND_ENQUEUES_PER_SECOND, PAYLOAD_BYTES, background_load};
 use sched_tests::{Cluster, procfs, promptly};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

@@ -5,7 +5,7 @@
 use anyhow::{Context, Result};
 use clap::Parser;
 use sched_tests::binaries;
-use sched_tests::soak::{self, ResourceSample, SoakResult};
+use sched_tests::load::soak::{self, ResourceSample, SoakResult};
 use sched_tests::wait::run_until_signal;
 use std::process::ExitCode;
 use std::time::Duration;

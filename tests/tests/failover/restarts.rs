@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use sched_proto::v1::{AttemptEnd, RunState};
-use sched_tests::feed::{Feed, FeedResults};
+use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::{Plan, Recorder, scenario};
 use std::collections::BTreeSet;
 use std::sync::Arc;

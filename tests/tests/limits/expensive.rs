@@ -2,7 +2,8 @@
 
 use crate::SCENARIO_TIMEOUT;
 use anyhow::{Result, ensure};
-use sched_tests::{Cluster, Plan, hostile, http, scenario};
+use sched_tests::load::hostile;
+use sched_tests::{Cluster, Plan, http, scenario};
 use sched_trust::Token;
 
 #[test]

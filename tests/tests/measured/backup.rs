@@ -3,7 +3,8 @@
 //! `make bench` has the targets. The limits here catch a large regression.
 
 use anyhow::ensure;
-use sched_tests::{Plan, figures, scenario};
+use sched_tests::load::figures;
+use sched_tests::{Plan, scenario};
 use std::time::Duration;
 
 const TASKS: usize = 100_000;

@@ -1,7 +1,8 @@
 //! Consensus beside expensive requests, and on a machine that its own commands keep busy.
 
 use anyhow::{Context, Result, ensure};
-use sched_tests::{Cluster, Plan, hostile, promptly, scenario};
+use sched_tests::load::hostile;
+use sched_tests::{Cluster, Plan, promptly, scenario};
 use std::time::Duration;
 
 /// Promised processor time of the thread of consensus without a break.

@@ -2,8 +2,8 @@
 //! full.
 
 use anyhow::ensure;
-use sched_tests::load::SubmitMode;
-use sched_tests::{Plan, figures, scenario};
+use sched_tests::load::{SubmitMode, figures};
+use sched_tests::{Plan, scenario};
 use std::time::Duration;
 
 /// Promised are 10,000 on two otherwise idle cores.

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1::AttemptEnd;
-use sched_tests::feed::{Feed, FeedResults};
+use sched_tests::load::feed::{Feed, FeedResults};
 use sched_tests::stats::Samples;
 use sched_tests::{Plan, Recorder, scenario};
 use std::sync::Arc;

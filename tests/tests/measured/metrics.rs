@@ -1,8 +1,9 @@
 //! The page of metrics costs the same however many tasks there are.
 
 use anyhow::ensure;
+use sched_tests::load::figures;
 use sched_tests::tasks::failing_task;
-use sched_tests::{Plan, eventually, figures, scenario};
+use sched_tests::{Plan, eventually, scenario};
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -30,7 +30,7 @@ mod workers;
 
 use anyhow::{Context, Result, ensure};
 use sched_proto::v1;
-use sched_tests::hostile::token;
+use sched_tests::load::hostile::token;
 use sched_tests::{Cluster, tasks};
 use sched_trust::Token;
 use std::time::Duration;

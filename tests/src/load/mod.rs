@@ -1,7 +1,12 @@
 //! Load generators and their cost, used by `load`, `bench` and tests.
 
 mod enqueue;
+pub mod feed;
+pub mod figures;
+pub mod fleet;
+pub mod hostile;
 mod lateness;
+pub mod soak;
 
 pub use enqueue::{Arrival, Enqueue, SubmitMode};
 pub use lateness::Lateness;

@@ -2,8 +2,8 @@
 
 use crate::{SCENARIO_TIMEOUT, run_on_data_folder};
 use anyhow::{Context, Result, ensure};
-use sched_tests::load::SubmitMode;
-use sched_tests::{Cluster, Plan, Recorder, eventually, figures, scenario};
+use sched_tests::load::{SubmitMode, figures};
+use sched_tests::{Cluster, Plan, Recorder, eventually, scenario};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 

@@ -1,0 +1,7 @@
+//! Tests of the nodes themselves: how they form and join a cluster, and how they handle wrong clocks and wrong data folders.
+
+mod clocks;
+mod damage;
+mod formation;
+mod members;
+mod misplaced;
