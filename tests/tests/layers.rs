@@ -1,4 +1,4 @@
-//! Imports point one way: between top-level folders, between the modules of `node`, and nearly everywhere in `core`.
+//! Imports point one way: between top-level folders, between the modules of `node`, and between nearly all files. Folders stay small.
 
 use sched_tests::binaries::repository;
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,8 +14,11 @@ const LAYERS: [&[&str]; 6] = [
     &["core", "trust"],
     &["storage/ownership", "deploy/manual"],
 ];
-/// Most files of `core` in one circle. Data types refer to each other.
-const CORE_CIRCLE_FILES_MAX: usize = 10;
+/// Maximum number of circles of files in the product, and of files in each. A few types have to name each other.
+const CIRCLES_MAX: usize = 10;
+const CIRCLE_FILES_MAX: usize = 4;
+/// Maximum number of entries in a folder of sources: as many as a reader can take in at a glance.
+const FOLDER_ENTRIES_MAX: usize = 25;
 
 /// What each part uses.
 type Graph = BTreeMap<String, BTreeSet<String>>;
@@ -45,13 +48,14 @@ fn read_modules(folder: &Path, parent: &str, modules: &mut BTreeMap<String, Stri
     for entry in fs::read_dir(folder).expect("a folder") {
         let path = entry.expect("an entry").path();
         let module = match path.file_stem().and_then(|stem| stem.to_str()).expect("a name") {
-            "tests" | "main" | "lib" => continue,
-            "mod" => parent.to_owned(),
+            stem if stem.ends_with("tests") => continue,
+            "main" => continue,
+            "mod" | "lib" => parent.to_owned(),
             stem => format!("{parent}::{stem}"),
         };
         if path.is_dir() {
             read_modules(&path, &module, modules);
-        } else {
+        } else if path.extension().is_some_and(|extension| extension == "rs") {
             let text = fs::read_to_string(&path).expect("a text");
             let lines = text.split("\nmod tests {").next().unwrap_or_default().lines();
             modules.insert(module, lines.filter_map(|line| line.split("//").next()).collect::<Vec<_>>().join("\n"));
@@ -78,31 +82,78 @@ fn paths(code: &str) -> Vec<String> {
     paths
 }
 
-/// Returns which modules of a crate name which others. A name that a module passes on counts as its own.
+/// Whether a statement only passes on names from other modules.
+fn is_reexport(statement: &str) -> bool {
+    ["pub use ", "pub(crate) use ", "pub(super) use "].iter().any(|start| statement.trim_start().starts_with(start))
+}
+
+/// Returns the module that defines what `path` names in the module `from`.
+fn resolve(modules: &BTreeMap<String, String>, from: &str, path: &str) -> Option<String> {
+    let mut module = from.to_owned();
+    for part in path.split("::") {
+        module = match part {
+            "crate" => part.to_owned(),
+            "super" => module.rsplit_once("::")?.0.to_owned(),
+            _ if modules.contains_key(&format!("{module}::{part}")) => format!("{module}::{part}"),
+            _ if module == from => return None,
+            _ => {
+                let reexports = modules.get(&module)?.split(';').filter(|statement| is_reexport(statement));
+                let source = reexports.flat_map(paths).find(|source| source.ends_with(&format!("::{part}")));
+                return source.map_or(Some(module.clone()), |source| resolve(modules, &module, &source));
+            }
+        };
+    }
+    Some(module)
+}
+
+/// Returns which modules of a crate name which others. A module and its own parts may use each other, so that is left out.
 fn module_graph(package: &str) -> Graph {
     let mut modules = BTreeMap::new();
     read_modules(&repository().join(package).join("src"), "crate", &mut modules);
-    let resolve = |from: &str, path: &str| {
-        let mut module = from.to_owned();
-        for part in path.split("::") {
-            module = match part {
-                "crate" => part.to_owned(),
-                "super" => module.rsplit_once("::")?.0.to_owned(),
-                _ if modules.contains_key(&format!("{module}::{part}")) => format!("{module}::{part}"),
-                _ => break,
-            };
-        }
-        Some(module).filter(|module| module != from)
-    };
+    let contains = |outer: &str, inner: &str| format!("{inner}::").starts_with(&format!("{outer}::"));
     let used = |(module, code): (&String, &String)| {
-        let statements = code.split_inclusive(';').filter(|statement| {
-            let statement = statement.trim_start();
-            !statement.starts_with("pub use ") && !statement.starts_with("pub(crate) use ")
-        });
-        let paths = paths(&statements.collect::<String>());
-        (module.clone(), paths.iter().filter_map(|path| resolve(module, path)).collect())
+        let code: String = code.split_inclusive(';').filter(|statement| !is_reexport(statement)).collect();
+        let used = paths(&code).into_iter().filter_map(|path| resolve(&modules, module, &path));
+        (module.clone(), used.filter(|used| !contains(used, module) && !contains(module, used)).collect())
     };
     modules.iter().map(used).collect()
+}
+
+/// Returns the paths of the project's files, without hidden ones, installed packages and build output.
+fn project_files() -> Vec<String> {
+    let (mut files, mut folders) = (Vec::new(), vec![String::new()]);
+    while let Some(folder) = folders.pop() {
+        for entry in fs::read_dir(repository().join(&folder)).into_iter().flatten().flatten() {
+            let name = entry.file_name().to_string_lossy().into_owned();
+            if name.starts_with('.') || ["target", "node_modules", "dist", "__pycache__"].contains(&name.as_str()) {
+                continue;
+            }
+            if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+                folders.push(format!("{folder}{name}/"));
+            } else {
+                files.push(format!("{folder}{name}"));
+            }
+        }
+    }
+    files
+}
+
+/// Returns which files of a library in Python or TypeScript import which others.
+fn library_graph(folder: &str) -> Graph {
+    let name = |path: &Path| Some(path.canonicalize().ok()?.display().to_string());
+    let mut graph = Graph::new();
+    for file in project_files().iter().filter(|file| file.starts_with(folder)) {
+        let path = repository().join(file);
+        let imported = |line: &str| match line.trim_start().strip_prefix("from .") {
+            Some(python) => Some(format!("{}.py", python.trim_start_matches(" import ").split([' ', ',']).next()?)),
+            None => Some(line.split_once(" from \"")?.1.replace(".js\";", ".ts")),
+        };
+        let code = fs::read_to_string(&path).expect(file);
+        let used = code.lines().filter_map(imported).filter_map(|other| name(&path.parent()?.join(other)));
+        graph.insert(name(&path).expect(file), used.collect());
+    }
+    assert!(graph.values().flatten().count() > 20, "too few imports found in {folder}");
+    graph
 }
 
 #[test]
@@ -143,11 +194,38 @@ fn node_modules_have_no_dependency_cycle() {
 }
 
 #[test]
-fn dependency_cycles_in_core_are_small() {
-    let graph = module_graph("core");
-    assert!(graph["crate::apply::fire"].contains("crate::apply::ctx"));
-    let largest = circles(&graph).into_iter().next().unwrap_or_default();
-    assert!(largest.len() <= CORE_CIRCLE_FILES_MAX, "{largest:#?}");
+fn circles_of_files_are_few_and_small() {
+    assert!(module_graph("core")["crate::apply::index"].contains("crate::run::state"), "re-exports are followed");
+    let files = project_files();
+    let packages = files.iter().filter_map(|file| file.strip_suffix("/Cargo.toml"));
+    let crates =
+        packages.filter(|package| !package.starts_with("tests")).map(|package| (package, module_graph(package)));
+    let libraries =
+        ["clients/python/sched_client", "clients/typescript/src"].map(|folder| (folder, library_graph(folder)));
+    let graphs = Vec::from_iter(crates.chain(libraries));
+    let found = Vec::from_iter(
+        graphs.iter().flat_map(|(name, graph)| circles(graph).into_iter().map(move |circle| (name, circle))),
+    );
+    assert!(
+        found.len() <= CIRCLES_MAX && found.iter().all(|(_, circle)| circle.len() <= CIRCLE_FILES_MAX),
+        "{found:?}"
+    );
+}
+
+#[test]
+fn folders_have_few_entries() {
+    let files = project_files();
+    let mut folders = BTreeMap::<&Path, BTreeSet<&Path>>::new();
+    for entry in files.iter().flat_map(|file| Path::new(file).ancestors()) {
+        if let Some(folder) = entry.parent() {
+            folders.entry(folder).or_default().insert(entry);
+        }
+    }
+    let is_source = |entry: &&Path| {
+        entry.extension().is_some_and(|extension| ["rs", "py", "ts"].iter().any(|known| extension == *known))
+    };
+    folders.retain(|_, entries| entries.len() > FOLDER_ENTRIES_MAX && entries.iter().any(is_source));
+    assert!(folders.is_empty(), "group the files of {:?}", folders.keys());
 }
 
 #[test]
