@@ -174,10 +174,7 @@ impl Reader<'_> {
         self.left = self.left.checked_sub(bytes.len() as u64).ok_or_else(|| {
             io::Error::other(format!("with it, the files have more than {TOTAL_FILE_BYTES_MAX} bytes"))
         })?;
-        match decode_text_with_bom(&bytes).contains(&0) {
-            true => Err(io::Error::other("is not UTF-8 text")),
-            false => Ok(bytes),
-        }
+        if decode_text_with_bom(&bytes).contains(&0) { Err(io::Error::other("is not UTF-8 text")) } else { Ok(bytes) }
     }
 
     fn decode_or_refuse(&self, path: &Path, bytes: io::Result<Vec<u8>>) -> File {
@@ -273,9 +270,10 @@ fn open_file_of_user(path: &Path, author: Option<u32>) -> io::Result<std::fs::Fi
         let is_same = (of.dev(), of.ino()) == (here.dev(), here.ino());
         Ok(is_same && of.mode() & 0o004 != 0 && target.ancestors().skip(1).all(is_open))
     };
-    match is_own || is_public()? {
-        true => Ok(file),
-        false => Err(io::Error::other("leads to a file that may be private to another user")),
+    if is_own || is_public()? {
+        Ok(file)
+    } else {
+        Err(io::Error::other("leads to a file that may be private to another user"))
     }
 }
 
@@ -335,9 +333,8 @@ fn is_empty_unit(path: &Path) -> bool {
 /// Opens a regular file; a pipe or device could block forever. The type is checked again after opening, because the owner can replace the
 /// file in between.
 fn open_regular(path: &Path) -> io::Result<std::fs::File> {
-    let check = |of: std::fs::Metadata| match of.is_file() {
-        true => Ok(()),
-        false => Err(io::Error::other("is neither a file nor a folder")),
+    let check = |of: std::fs::Metadata| {
+        if of.is_file() { Ok(()) } else { Err(io::Error::other("is neither a file nor a folder")) }
     };
     check(path.metadata()?)?;
     let flags = nix::libc::O_NONBLOCK | nix::libc::O_NOCTTY;

@@ -119,10 +119,13 @@ impl Document {
 
     /// Removes the values that another document gives in another way: as a secret instead of a string, or the other way round.
     pub(crate) fn remove_overridden_values(&mut self, over: &Document) {
-        let key = |name: &str, item: &String| match name.ends_with("env") {
-            true => item.split('=').next().unwrap_or_default().to_owned(),
-            // The names of headers have no case.
-            false => item.split(['=', ':']).next().unwrap_or_default().trim().to_ascii_lowercase(),
+        let key = |name: &str, item: &String| {
+            if name.ends_with("env") {
+                item.split('=').next().unwrap_or_default().to_owned()
+            } else {
+                // The names of headers have no case.
+                item.split(['=', ':']).next().unwrap_or_default().trim().to_ascii_lowercase()
+            }
         };
         for (given, instead) in [
             (name::ACTION_ENV, name::ACTION_SECRET_ENV),
@@ -555,10 +558,7 @@ impl<'de> Visitor<'de> for FieldValueVisitor<'_> {
     }
 
     fn visit_unit<E: de::Error>(self) -> Result<Vec<String>, E> {
-        match self.in_list {
-            true => Err(E::invalid_type(de::Unexpected::Other("nothing"), &self)),
-            false => Ok(Vec::new()),
-        }
+        if self.in_list { Err(E::invalid_type(de::Unexpected::Other("nothing"), &self)) } else { Ok(Vec::new()) }
     }
 
     fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Vec<String>, D::Error> {

@@ -241,10 +241,7 @@ impl<'a> LogComparer<'a> {
         let key = self.aliases.get(&key).unwrap_or(&key);
         if let Some(starts) = self.starts.get_mut(key) {
             self.events += 1;
-            match is_completed {
-                true => starts.completed.push(at),
-                false => starts.times.push(at),
-            }
+            if is_completed { starts.completed.push(at) } else { starts.times.push(at) }
         } else if key.starts_with('(') || key.ends_with(".timer") || key.ends_with(".service") && !is_completed {
             let key = shortened_to(key, OTHER_JOB_CHARS_MAX);
             if self.others.len() < OTHER_JOBS_MAX || self.others.contains_key(&key) {
@@ -274,10 +271,7 @@ impl<'a> LogComparer<'a> {
         let is_in_month = |at: &Timestamp| (from..=until).contains(at);
         self.downtimes.sort_unstable();
         let take_times = |(key, starts): (String, Starts)| {
-            let mut times = match starts.times.is_empty() {
-                true => starts.completed,
-                false => starts.times,
-            };
+            let mut times = if starts.times.is_empty() { starts.completed } else { starts.times };
             times.retain(is_in_month);
             times.sort_unstable();
             (key, times)

@@ -55,9 +55,10 @@ struct DkronJob {
 pub fn import_dkron(files: &[File], context: &Context<'_>) -> Result<Vec<Job>, String> {
     let mut jobs = Vec::new();
     for file in files {
-        let records = match file.text.trim_start().starts_with('[') {
-            true => serde_json::from_str(&file.text),
-            false => serde_json::from_str(&file.text).map(|record| vec![record]),
+        let records = if file.text.trim_start().starts_with('[') {
+            serde_json::from_str(&file.text)
+        } else {
+            serde_json::from_str(&file.text).map(|record| vec![record])
         };
         let records: Vec<DkronJob> =
             records.map_err(|error| format!("{}: is not a list of Dkron jobs: {error}", file.path))?;

@@ -57,10 +57,7 @@ impl LineParser {
         if line.is_empty() || line.starts_with("-- ") || line.starts_with(' ') {
             return Some((None, Event::Other));
         }
-        let (at, event) = match line.starts_with('{') {
-            true => self.parse_json(line)?,
-            false => self.parse_text(line)?,
-        };
+        let (at, event) = if line.starts_with('{') { self.parse_json(line)? } else { self.parse_text(line)? };
         self.previous = at;
         (at >= EARLIEST).then_some((Some(at), event))
     }
@@ -106,9 +103,10 @@ impl LineParser {
         (this_year - 4..=this_year + 1).rev().find_map(|year| {
             let local = jiff::civil::Date::new(year, month, day).ok()?.to_datetime(time);
             let earlier = from_jiff(self.zone.to_ambiguous_timestamp(local).earlier().ok()?);
-            let at = match self.previous.millis_since(earlier) > DISORDER_MS_MAX {
-                true => from_jiff(self.zone.to_ambiguous_timestamp(local).later().ok()?),
-                false => earlier,
+            let at = if self.previous.millis_since(earlier) > DISORDER_MS_MAX {
+                from_jiff(self.zone.to_ambiguous_timestamp(local).later().ok()?)
+            } else {
+                earlier
             };
             (at.millis_since(self.now) <= FUTURE_MS_MAX).then_some(at)
         })

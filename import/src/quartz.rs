@@ -126,9 +126,10 @@ fn convert_misfire_instructions(triggers: &[Node<'_, '_>], draft: &mut JobDraft)
         text.ends_with("_SMART_POLICY") || text.ends_with("_FIRE_ONCE_NOW") || text.ends_with("_FIRE_NOW")
     };
     let is_skipping = instructions.iter().any(skips);
-    match is_skipping {
-        true => draft.set_policy("missed", "skip"),
-        false => draft.catch_up(),
+    if is_skipping {
+        draft.set_policy("missed", "skip")
+    } else {
+        draft.catch_up()
     }
     let others = instructions.iter().filter(|text| if is_skipping { !skips(text) } else { !catches_up(text) });
     draft.left_out.extend(others.map(|text| format!("{text} of a trigger")));

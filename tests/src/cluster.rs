@@ -115,10 +115,7 @@ impl Cluster {
     /// The cluster already has nodes, or there are no free ports.
     pub fn add_initial_nodes(&mut self, plan: Plan) -> Result<()> {
         ensure!(self.nodes.is_empty(), "there are nodes already");
-        let sites = match plan.sites.is_empty() {
-            true => loopback_sites(plan.nodes)?,
-            false => plan.sites,
-        };
+        let sites = if plan.sites.is_empty() { loopback_sites(plan.nodes)? } else { plan.sites };
         let members: Vec<&str> = sites.iter().map(|site| site.peer.as_str()).collect();
         let mut arguments = vec!["--initial-cluster".to_owned(), members.join(",")];
         arguments.extend(plan.arguments);

@@ -113,9 +113,10 @@ async fn submit(
     let progress = progress_bar(submissions.len());
     // If tasks depend on each other, send one call at a time, so that upstream tasks exist first.
     let is_chained = |submission: &Submission| !prerequisites(&submission.spec).is_empty();
-    let (batch, concurrent) = match submissions.iter().any(is_chained) {
-        true => (SUBMIT_MANY_ITEMS_MAX, 1),
-        false => (submissions.len().max(1), CONCURRENT_APPLIES_MAX),
+    let (batch, concurrent) = if submissions.iter().any(is_chained) {
+        (SUBMIT_MANY_ITEMS_MAX, 1)
+    } else {
+        (submissions.len().max(1), CONCURRENT_APPLIES_MAX)
     };
     let batches = stream::iter(submissions.chunks(batch));
     let replies = batches.flat_map(|batch| cluster.client.submit_all(stream::iter(batch.iter().cloned())));

@@ -12,10 +12,7 @@ pub(super) async fn status(cluster: &CommandContext) -> Result<(), CliError> {
     let status = cluster.client.status().await?;
     cluster.print(&status, view::format_cluster_status)?;
     warn_if_unconfirmed(status.confirmed);
-    match status.confirmed {
-        true => Ok(()),
-        false => Err(CliError::AlreadyReported(REFUSED)),
-    }
+    if status.confirmed { Ok(()) } else { Err(CliError::AlreadyReported(REFUSED)) }
 }
 
 pub(super) async fn nodes(cluster: &CommandContext) -> Result<(), CliError> {

@@ -38,9 +38,10 @@ const COMMON_DIFFERENCES: [(&str, &str); 2] = [
 pub(super) fn show_plan(global: &GlobalOptions, args: &Import) -> Result<(), CliError> {
     let jobs = read_jobs(args)?;
     warn_of_differences(global, &jobs);
-    let take_over = match jobs.iter().any(|job| job.origin.is_some()) {
-        true => "--take-over moves the active jobs of this machine, and switches their originals off.\n",
-        false => "",
+    let take_over = if jobs.iter().any(|job| job.origin.is_some()) {
+        "--take-over moves the active jobs of this machine, and switches their originals off.\n"
+    } else {
+        ""
     };
     output::print_data(global.output, &to_documents(&jobs), |tasks| {
         let also = format!(
@@ -268,9 +269,10 @@ pub(super) fn format_plan(jobs: &[Job]) -> String {
         .collect();
     let head = if without.is_empty() { "" } else { "\nNot imported:\n" };
     let mut tasks = jobs.iter().filter_map(|job| job.task.as_ref());
-    let once = match tasks.any(|task| task.policy.get("delivery") == Some("at-most-once")) {
-        true => "\nAs there, each occurrence starts at most once.\n",
-        false => "",
+    let once = if tasks.any(|task| task.policy.get("delivery") == Some("at-most-once")) {
+        "\nAs there, each occurrence starts at most once.\n"
+    } else {
+        ""
     };
     let first = jobs.iter().find_map(|job| job.task.as_ref()?.labels.get(IMPORT_LABEL));
     let common = COMMON_DIFFERENCES.iter().find(|(system, _)| first.is_some_and(|first| first == system));

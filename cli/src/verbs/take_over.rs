@@ -104,10 +104,7 @@ impl Record {
     fn save(&self) -> Result<(), CliError> {
         let path = machine::resolve(RECORD_FILE);
         if self.jobs.is_empty() {
-            return match path.exists() {
-                true => std::fs::remove_file(&path).map_err(file_error(&path)),
-                false => Ok(()),
-            };
+            return if path.exists() { std::fs::remove_file(&path).map_err(file_error(&path)) } else { Ok(()) };
         }
         let text = serde_json::to_string_pretty(self).map_err(CliError::usage)?;
         machine::replace_file(&path, &text, 0o600)
@@ -253,9 +250,10 @@ fn plan_handover(job: &mut Job, host: &str, namespace: &str) -> Result<Option<Ha
         Origin::Timer { unit, service, user, .. } => {
             let (state, shown) = (TimerState::read(unit)?, machine::user_of_service(service)?);
             let has_other_user = user.as_ref().zip(shown).is_some_and(|(read, shown)| *read != shown);
-            let why = match state.is_active {
-                true => has_other_user.then_some("stays with systemd: its service has another user than its files say"),
-                false => Some("stays with systemd: the timer is not active"),
+            let why = if state.is_active {
+                has_other_user.then_some("stays with systemd: its service has another user than its files say")
+            } else {
+                Some("stays with systemd: the timer is not active")
             };
             (state.handled_until, why)
         }
@@ -449,9 +447,10 @@ async fn move_jobs(
     let mut moved = Vec::new();
     let interrupted: Vec<Handover> = record.jobs.iter().filter(|job| job.id.is_none()).cloned().collect();
     for job in interrupted {
-        match machine::is_switched_off(&job.origin, &job.name)? {
-            true => moved.extend(try_to_move_job(cluster, record, job).await?),
-            false => record.remove(&job)?,
+        if machine::is_switched_off(&job.origin, &job.name)? {
+            moved.extend(try_to_move_job(cluster, record, job).await?)
+        } else {
+            record.remove(&job)?
         }
     }
     for mut job in planned {

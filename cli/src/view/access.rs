@@ -146,10 +146,7 @@ pub(crate) fn format_cluster_keys(trust: &v1::TrustReply) -> String {
         ("nodes without the newest key", Some(Vec::from_iter(trust.waiting_for.iter().map(u64::to_string)).join(", "))),
         ("secrets to encrypt again", Some(trust.secrets_left.to_string())),
     ]);
-    match is_done {
-        true => table,
-        false => format!("{table}\n{progress}"),
-    }
+    if is_done { table } else { format!("{table}\n{progress}") }
 }
 
 /// Writes the caller and the action of a line.

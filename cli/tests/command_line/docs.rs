@@ -113,9 +113,10 @@ fn every_test_named_in_the_docs_exists() {
             continue;
         };
         named += 1;
-        let exists = match name.ends_with(".txt") {
-            true => Path::new(REPO_ROOT).join("core/testscripts").join(name).exists(),
-            false => tests.contains(&format!("fn {name}(")),
+        let exists = if name.ends_with(".txt") {
+            Path::new(REPO_ROOT).join("core/testscripts").join(name).exists()
+        } else {
+            tests.contains(&format!("fn {name}("))
         };
         assert!(exists, "docs/reference/from-indico.md names {name}, which does not exist");
     }

@@ -114,9 +114,10 @@ async fn usage_error_exits_with_2_and_sends_nothing() {
 /// Returns the command line: verb, what is beside, flag and value, and a command, which comes last.
 fn build_command_line(row: &InvalidValueCase) -> String {
     let flag = format!("--{} '{}'", row.flag, row.value);
-    match row.beside.starts_with("-- ") {
-        true => format!("{} {flag} {}", row.verb, row.beside),
-        false => format!("{} {} {flag}", row.verb, row.beside),
+    if row.beside.starts_with("-- ") {
+        format!("{} {flag} {}", row.verb, row.beside)
+    } else {
+        format!("{} {} {flag}", row.verb, row.beside)
     }
 }
 

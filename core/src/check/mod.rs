@@ -541,9 +541,10 @@ fn successors_wait_for_their_predecessors(state: &State, findings: &mut Vec<Stri
     }
     let successors: BTreeSet<_> = state.unique_tasks.values().filter_map(|tasks| tasks.get(1)).collect();
     for (id, run) in &state.runs {
-        let fits = match successors.contains(&id.task) {
-            true => !run.has_started() && !matches!(run.state, RunState::Pending(Ready | Blocked)),
-            false => run.state != RunState::Pending(Successor),
+        let fits = if successors.contains(&id.task) {
+            !run.has_started() && !matches!(run.state, RunState::Pending(Ready | Blocked))
+        } else {
+            run.state != RunState::Pending(Successor)
         };
         if !fits {
             findings.push(format!("run {id} is {:?}, and the successors are {successors:?}", run.state));

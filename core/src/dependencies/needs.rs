@@ -240,9 +240,10 @@ impl NeedState<'_> {
         // An id needs no quotes and no namespace.
         let is_plain = self.name.starts_with(char::is_alphanumeric)
             && self.name.chars().all(|c| c.is_alphanumeric() || "-_.".contains(c));
-        let task = match is_plain && status.namespace == DEFAULT_NAMESPACE {
-            true => self.name.to_owned(),
-            false => self.need.task.to_string(),
+        let task = if is_plain && status.namespace == DEFAULT_NAMESPACE {
+            self.name.to_owned()
+        } else {
+            self.need.task.to_string()
         };
         // Front ends rewrite instants that end with Z for people, in a form that flags do not take.
         let time = at.to_string().replace('Z', "+00:00");

@@ -91,10 +91,7 @@ pub fn explain_task(
         return Ok(None);
     };
     let name = task.spec.name.as_ref().map(|name| format!(" {name:?}")).unwrap_or_default();
-    let state = match is_waiting(view, id, &status)? {
-        true => "WAITING",
-        false => status.state.as_str(),
-    };
+    let state = if is_waiting(view, id, &status)? { "WAITING" } else { status.state.as_str() };
     let mut lines = vec![format!("Task {id}{name} ({}) is {state}.", task.spec.schedule)];
     explain_blockers(view, &status, &mut lines)?;
     if is_dequeue_spooled(view, id)? {

@@ -236,9 +236,10 @@ impl SelectedDays {
     pub(super) fn max_days_per_period(&self, months: bool) -> u64 {
         let most_of = |(index, days): (usize, &DaySet)| {
             let starts = civil::month_starts(YearKind::from_index(index).leap);
-            match months {
-                true => starts.windows(2).map(|w| days.count(i64::from(w[0]), i64::from(w[1]))).max().unwrap_or(0),
-                false => days.count(0, 366),
+            if months {
+                starts.windows(2).map(|w| days.count(i64::from(w[0]), i64::from(w[1]))).max().unwrap_or(0)
+            } else {
+                days.count(0, 366)
             }
         };
         self.kinds.iter().enumerate().map(most_of).max().unwrap_or(0).into()

@@ -157,10 +157,7 @@ impl TaskStatus {
     /// Returns the number of live and deferred runs that share a limit with a run of this origin.
     pub fn count_unfinished_runs(&self, origin: &RunOrigin) -> usize {
         let regular = self.regular_runs(&self.live).count() + self.regular_runs(&self.deferred).count();
-        match origin.yields() {
-            true => self.live.len() + self.deferred.len() - regular,
-            false => regular,
-        }
+        if origin.yields() { self.live.len() + self.deferred.len() - regular } else { regular }
     }
 
     /// Whether the occurrence `at` overlaps a run only because a backfill has delayed that run. This ends once the regular run has itself

@@ -234,9 +234,10 @@ impl Generator {
             choice: self.rng.below(60) as usize,
             flag: self.rng.one_in(3),
             duration_ms: self.duration_ms(),
-            name: match self.is_about_names {
-                true => self.rng.one_of(["a", "a", "a", "b"]),
-                false => self.rng.one_of(["a", "b", "c", "d", "e", "f", "g", "-"]),
+            name: if self.is_about_names {
+                self.rng.one_of(["a", "a", "a", "b"])
+            } else {
+                self.rng.one_of(["a", "b", "c", "d", "e", "f", "g", "-"])
             },
             schedule: match verb {
                 "submit" | "update-schedule" => self.schedule(slot),

@@ -159,9 +159,10 @@ impl World {
         TaskSpec {
             bounds,
             namespace: if self.rng.one_in(10) { "shop" } else { "default" }.into(),
-            name: match is_unique {
-                true => Some(self.rng.one_of(["n0", "unique", "unique"]).to_owned()),
-                false => self.rng.one_in(2).then(|| format!("n{}", self.rng.below(6))),
+            name: if is_unique {
+                Some(self.rng.one_of(["n0", "unique", "unique"]).to_owned())
+            } else {
+                self.rng.one_in(2).then(|| format!("n{}", self.rng.below(6)))
             },
             labels: BTreeMap::from([("l".to_owned(), self.rng.below(3).to_string())]),
             policy,

@@ -368,9 +368,10 @@ const WALL_CLOCK_CASES: [(&str, Times); 5] = [
 const WALL_CLOCK_RULE_START: &str = "1969-12-01T00:00:00Z";
 
 fn compile_wall_clock_rule(rule: &str, zone: &str, dst: DstPolicy) -> Recurrence {
-    compile_valid(&match rule.starts_with("FREQ") {
-        true => rrule_in(rule, WALL_CLOCK_RULE_START, zone, dst),
-        false => cron_in(rule, zone, dst),
+    compile_valid(&if rule.starts_with("FREQ") {
+        rrule_in(rule, WALL_CLOCK_RULE_START, zone, dst)
+    } else {
+        cron_in(rule, zone, dst)
     })
 }
 

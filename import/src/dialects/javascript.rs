@@ -93,10 +93,8 @@ pub(super) fn translate_cron_parser(text: &str) -> Result<Translation, Translati
         return Err(TranslationError::Refused(format!("weekday {weekday:?}: `#` stands alone there")));
     }
     fields.both = is_wildcard(&day) || is_wildcard(&weekday);
-    let fold = match fields.hours.numbers == HOUR.wildcard_bits() {
-        true => RepeatedTimePolicy::Both,
-        false => RepeatedTimePolicy::First,
-    };
+    let fold =
+        if fields.hours.numbers == HOUR.wildcard_bits() { RepeatedTimePolicy::Both } else { RepeatedTimePolicy::First };
     fields.to_translation((SkippedTimePolicy::Later, fold))
 }
 
@@ -139,9 +137,10 @@ pub(super) fn translate_croner(text: &str) -> Result<Translation, TranslationErr
     fields.both = both || is_open(&day) || is_open(&weekday);
     let times = [&fields.seconds, &fields.minutes, &fields.hours];
     let is_fixed = |field: &Field| field.numbers.count_ones() == 1 && !field.text.contains('/');
-    let clock = match times.into_iter().all(is_fixed) {
-        true => (SkippedTimePolicy::Shift, RepeatedTimePolicy::First),
-        false => (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both),
+    let clock = if times.into_iter().all(is_fixed) {
+        (SkippedTimePolicy::Shift, RepeatedTimePolicy::First)
+    } else {
+        (SkippedTimePolicy::Skip, RepeatedTimePolicy::Both)
     };
     fields.to_translation(clock)
 }
@@ -155,9 +154,7 @@ pub(super) fn translate_node_cron(text: &str, context: &Context<'_>) -> Result<T
     let (fields, ..) = library.read(text)?;
     // node-cron looks up the offset as if the local time were UTC, so east of Greenwich it finds the second pass of a repeated time.
     let fold = context.zones.zone(context.zone).and_then(|zone| next_backward_clock_change(&zone, context.now));
-    let fold = match fold.is_some_and(|fold| fold.after >= 0) {
-        true => RepeatedTimePolicy::Second,
-        false => RepeatedTimePolicy::First,
-    };
+    let fold =
+        if fold.is_some_and(|fold| fold.after >= 0) { RepeatedTimePolicy::Second } else { RepeatedTimePolicy::First };
     fields.to_translation((SkippedTimePolicy::Skip, fold))
 }

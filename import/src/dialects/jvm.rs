@@ -85,10 +85,11 @@ fn parse_quartz_days(text: &str) -> Result<Field, TranslationError> {
         return if valid { Ok(Field::from_special_forms(text)) } else { Err(MONTH_DAY.invalid_value_error(text)) };
     }
     let days = parse_quartz_list(&MONTH_DAY, &text.replace('W', ""))?;
-    Ok(match text.contains('W') {
+    Ok(if text.contains('W') {
         // Of several days, only the first one counts.
-        true => Field::from_special_forms(format!("{}W", days.trailing_zeros())),
-        false => MONTH_DAY.field_from_bits(text, days),
+        Field::from_special_forms(format!("{}W", days.trailing_zeros()))
+    } else {
+        MONTH_DAY.field_from_bits(text, days)
     })
 }
 

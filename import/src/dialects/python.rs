@@ -125,10 +125,8 @@ pub(super) fn translate_croniter(text: &str) -> Result<Translation, TranslationE
         years: (year != "*").then(|| year.to_owned()),
         ..Fields::parse([second, minute, hour, day, month, weekday], &WEEKDAY, field)?
     };
-    let gap = match fields.hours.numbers == HOUR.wildcard_bits() {
-        true => SkippedTimePolicy::Skip,
-        false => SkippedTimePolicy::Shift,
-    };
+    let gap =
+        if fields.hours.numbers == HOUR.wildcard_bits() { SkippedTimePolicy::Skip } else { SkippedTimePolicy::Shift };
     fields.to_translation((gap, RepeatedTimePolicy::Both))
 }
 

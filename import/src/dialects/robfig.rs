@@ -33,10 +33,7 @@ pub(super) fn translate(text: &str, is_dkron: bool, context: &Context<'_>) -> Re
     }
     let has_seconds = is_dkron && expand_cron_macro(text) == text;
     let text = expand_cron_macro(text);
-    let (second, rest) = match has_seconds {
-        true => text.split_once(' ').unwrap_or((text, "")),
-        false => ("0", text),
-    };
+    let (second, rest) = if has_seconds { text.split_once(' ').unwrap_or((text, "")) } else { ("0", text) };
     let [minute, hour, day, month, weekday] = split_fields(rest)?;
     // `*/2` does not count as a wildcard when the two day fields are combined.
     let is_open = |text: &str| text.split(',').any(|item| matches!(item, "*" | "?" | "*/1" | "?/1"));

@@ -255,9 +255,10 @@ pub(super) fn translate_php(text: &str, context: &Context<'_>) -> Result<Transla
     };
     // The library does not notice a gap of half an hour.
     let gap = context.zones.zone(context.zone).and_then(|zone| next_forward_clock_change(&zone, context.now));
-    let gap = match gap.is_some_and(|gap| gap.affected_local_seconds().1 < 3600) {
-        true => SkippedTimePolicy::Skip,
-        false => SkippedTimePolicy::Later,
+    let gap = if gap.is_some_and(|gap| gap.affected_local_seconds().1 < 3600) {
+        SkippedTimePolicy::Skip
+    } else {
+        SkippedTimePolicy::Later
     };
     fields.to_translation((gap, RepeatedTimePolicy::Both))
 }

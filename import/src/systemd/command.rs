@@ -205,9 +205,10 @@ impl Command {
         let mut arguments = Vec::new();
         for word in words {
             let word = specifiers.expand(&word)?;
-            match prefixes.contains(':') {
-                true => arguments.push(vec![WordPart::Text(word)]),
-                false => arguments.extend(expand_variables(&word, env)?),
+            if prefixes.contains(':') {
+                arguments.push(vec![WordPart::Text(word)])
+            } else {
+                arguments.extend(expand_variables(&word, env)?)
             }
         }
         Ok(Self {

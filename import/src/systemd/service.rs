@@ -195,9 +195,10 @@ fn read_user(unit: &Unit, specifiers: Specifiers<'_>, draft: &mut JobDraft) -> R
         user if user == "0" => "root".to_owned(),
         user => user,
     };
-    match user.chars().all(|c| c.is_ascii_digit()) {
-        true => Err(format!("has User={user}; a task needs the name of its user")),
-        false => Ok(Some(user)),
+    if user.chars().all(|c| c.is_ascii_digit()) {
+        Err(format!("has User={user}; a task needs the name of its user"))
+    } else {
+        Ok(Some(user))
     }
 }
 

@@ -120,9 +120,10 @@ impl<'a> Units<'a> {
             if is_link {
                 units.links.insert(file.name(), file);
             }
-            match is_link || (file.folder().ends_with(".d") && file.name().ends_with(".conf")) {
-                true => units.folders.entry(file.folder()).or_default().push(file),
-                false => units.files.entry(file.name()).or_default().push(file),
+            if is_link || (file.folder().ends_with(".d") && file.name().ends_with(".conf")) {
+                units.folders.entry(file.folder()).or_default().push(file)
+            } else {
+                units.files.entry(file.name()).or_default().push(file)
             }
         }
         units
@@ -321,11 +322,13 @@ impl Unit {
     /// Returns all that was not understood. Sections other than `[Unit]` and the main one are named.
     pub(super) fn unread_lines(&self, main_section: &str) -> Vec<String> {
         let unread = self.lines.iter().filter(|line| !line.is_understood.get());
-        let unread =
-            unread.map(|Line { section, name, value, .. }| match section == "Unit" || section == main_section {
-                true => format!("{name}={value}"),
-                false => format!("[{section}] {name}={value}"),
-            });
+        let unread = unread.map(|Line { section, name, value, .. }| {
+            if section == "Unit" || section == main_section {
+                format!("{name}={value}")
+            } else {
+                format!("[{section}] {name}={value}")
+            }
+        });
         unread.chain(self.others.iter().cloned()).collect()
     }
 }

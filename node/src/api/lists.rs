@@ -182,9 +182,10 @@ fn scan_latest_runs(
     let meta = state::read_counters_and_flags(view)?;
     // If pending runs are not wanted, read the small indexes of runs at workers, so that a long backlog cannot hide those runs.
     let only_held = !wants(&[Pending]) && meta.running + meta.lost <= READS_PER_PAGE_MAX as u64;
-    let mut found = match only_held && wants(&[Assigned, Running, Lost]) {
-        true => scan_runs_held_by_worker(view, (oldest, below))?,
-        false => Vec::new(),
+    let mut found = if only_held && wants(&[Assigned, Running, Lost]) {
+        scan_runs_held_by_worker(view, (oldest, below))?
+    } else {
+        Vec::new()
     };
     for (is_wanted, table, (prefix, end)) in [
         (wants(&[Finished]), Table::Ended, keys::Ended::with(RunOutcome::Finished).all()),

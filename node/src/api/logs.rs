@@ -130,10 +130,7 @@ impl Reader {
                 }
                 OutputPiece::Record { output, tail_only } => {
                     let from = usize::try_from(offset).unwrap_or(usize::MAX).min(output.len());
-                    let rest = match tail_only && offset > 0 {
-                        true => Bytes::new(),
-                        false => output.slice(from..),
-                    };
+                    let rest = if tail_only && offset > 0 { Bytes::new() } else { output.slice(from..) };
                     return self.send(attempt, offset, rest, true, tail_only).await;
                 }
                 OutputPiece::Nothing if self.follow => {}

@@ -364,9 +364,10 @@ fn parse_web_host_names(values: Vec<String>) -> Result<Vec<String>, ConfigError>
     };
     let values = values.into_iter().map(|value| value.trim().to_ascii_lowercase());
     let given = values.filter(|value| !value.is_empty());
-    let checked = given.map(|name| match is_name(&name) {
-        true => Ok(name),
-        false => {
+    let checked = given.map(|name| {
+        if is_name(&name) {
+            Ok(name)
+        } else {
             Err(invalid_setting("web_names", &name, "expected a name without a port, for example sched.example.org"))
         }
     });

@@ -50,9 +50,10 @@ impl Disk {
     fn record_free_bytes(&self, free_bytes: u64) -> Option<bool> {
         self.free_bytes.store(free_bytes, Ordering::Relaxed);
         let before = self.is_low();
-        let bound = match before {
-            false => self.reserve_bytes,
-            true => self.reserve_bytes.saturating_add(self.reserve_bytes / HYSTERESIS_DIVISOR),
+        let bound = if before {
+            self.reserve_bytes.saturating_add(self.reserve_bytes / HYSTERESIS_DIVISOR)
+        } else {
+            self.reserve_bytes
         };
         let low = free_bytes < bound;
         self.low.store(low, Ordering::Relaxed);

@@ -61,10 +61,7 @@ impl StatefulSet {
             }
         };
         // A node that was stopped while it joined needs only one member that answers.
-        let pods = match is_new {
-            true => retry_until_ok("the number of pods", read).await,
-            false => VOTERS_MAX as u64,
-        };
+        let pods = if is_new { retry_until_ok("the number of pods", read).await } else { VOTERS_MAX as u64 };
         let name = |pod| format!("{}-{pod}", self.name);
         let address = |pod| config.peer_advertise.replacen(&config.name, &name(pod), 1);
         (0..pods.min(VOTERS_MAX as u64)).map(address).collect()

@@ -121,10 +121,7 @@ fn grant_from_wire(
 }
 
 fn describe_grant(Grant { role, namespaces, tasks }: &Grant) -> String {
-    match tasks.is_any() {
-        true => format!("{role} in {namespaces}"),
-        false => format!("{role} of {tasks} in {namespaces}"),
-    }
+    if tasks.is_any() { format!("{role} in {namespaces}") } else { format!("{role} of {tasks} in {namespaces}") }
 }
 
 /// Reads an identity provider and its name. A rule that is given twice counts once.

@@ -54,10 +54,7 @@ impl Connections {
         let peer = Peer::from_tls_stream(&stream, identity.cluster_fingerprint());
         let is_known = peer.is_some_and(|peer| peer.is_certified);
         let place = self.places.clone().try_acquire_owned();
-        let stranger = match is_known {
-            true => Ok(None),
-            false => self.strangers.clone().try_acquire_owned().map(Some),
-        };
+        let stranger = if is_known { Ok(None) } else { self.strangers.clone().try_acquire_owned().map(Some) };
         let (Ok(place), Ok(stranger)) = (place, stranger) else {
             tracing::debug!(%from, is_known, "too many peer connections, closed a new one");
             return None;

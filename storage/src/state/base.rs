@@ -153,10 +153,7 @@ impl DatabaseSnapshotLayer {
             found: Vec::new(),
             counters: PerfContext::default(),
         };
-        let pairs = match query.is_descending {
-            false => scan.forward(&known),
-            true => scan.backward(&known),
-        };
+        let pairs = if query.is_descending { scan.backward(&known) } else { scan.forward(&known) };
         // The iterator stops at the end of the range or when a read fails.
         let status = scan.iterator.status();
         status.map_err(|e| db.convert_error("scan the tables", &e))?;

@@ -208,10 +208,8 @@ impl Browser {
             for (path, waited) in paths.iter().zip(&mut waited) {
                 // A new URL each time, because the node keeps a rendered page for a second.
                 let mark = if path.contains('?') { '&' } else { '?' };
-                let path = match path.starts_with("/ui/") {
-                    true => format!("{path}{mark}round={round}"),
-                    false => (*path).to_owned(),
-                };
+                let path =
+                    if path.starts_with("/ui/") { format!("{path}{mark}round={round}") } else { (*path).to_owned() };
                 let loaded = self.load(&path).await?;
                 waited.record(loaded.waited);
                 all.bytes = all.bytes.max(loaded.bytes);

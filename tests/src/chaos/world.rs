@@ -126,9 +126,10 @@ impl World {
             plan = plan.with_arg(argument);
         }
         let spares = sites.split_off(setting.nodes);
-        let proxies = match setting.proxies {
-            true => Some(Proxies::start(&network, setting.nodes, &[CLIENT_PORT, PEER_PORT]).await?),
-            false => None,
+        let proxies = if setting.proxies {
+            Some(Proxies::start(&network, setting.nodes, &[CLIENT_PORT, PEER_PORT]).await?)
+        } else {
+            None
         };
         cluster.add_initial_nodes(plan.with_sites(sites))?;
         for index in 0..setting.nodes {

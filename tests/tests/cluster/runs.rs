@@ -211,9 +211,8 @@ fn output_is_followed_through_any_node() {
 #[test]
 fn http_sample_and_command_results_are_reported() {
     scenario(Plan::nodes(1), SCENARIO_TIMEOUT, async |cluster| {
-        let server = Server::start(|request| match request.contains(" /fine ") {
-            true => ("200 OK", String::new()),
-            false => ("404 Not Found", String::new()),
+        let server = Server::start(|request| {
+            if request.contains(" /fine ") { ("200 OK", String::new()) } else { ("404 Not Found", String::new()) }
         })
         .await?;
         let well =

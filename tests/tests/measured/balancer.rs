@@ -135,9 +135,10 @@ async fn check_reconnects_after_leader_changes(cluster: &mut Cluster, balance: &
     let mut times = Vec::new();
     for is_kill in [false, false, false, true] {
         let began = Instant::now();
-        match is_kill {
-            true => cluster.kill9(leader).await?,
-            false => drop(cluster.cli_ok(&["cluster", "hand-over"]).await?),
+        if is_kill {
+            cluster.kill9(leader).await?
+        } else {
+            drop(cluster.cli_ok(&["cluster", "hand-over"]).await?)
         }
         (leader, term) = wait_for_connected_worker(cluster, term).await?;
         times.push(began.elapsed());

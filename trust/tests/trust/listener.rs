@@ -28,9 +28,8 @@ async fn open(cluster: &Cluster) -> (Listener, SocketAddr, Arc<AtomicBool>) {
     let (socket, is_ready) = (listen().await, Arc::new(AtomicBool::new(true)));
     let address = socket.local_addr().unwrap();
     let ready = is_ready.clone();
-    let plain = PlaintextHandler::new(&cluster.key, move || match ready.load(Ordering::Relaxed) {
-        true => Ok("ready\n".to_owned()),
-        false => Err("no leader is known\n".to_owned()),
+    let plain = PlaintextHandler::new(&cluster.key, move || {
+        if ready.load(Ordering::Relaxed) { Ok("ready\n".to_owned()) } else { Err("no leader is known\n".to_owned()) }
     });
     (Listener::new(socket, cluster.tls(), plain), address, is_ready)
 }

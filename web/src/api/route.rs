@@ -254,10 +254,8 @@ impl Route {
                 input.memory = Some(node.reserve_memory(memory)?);
             }
             let parse = move || input.parse_body(&bytes).map(|()| input);
-            input = match is_quick {
-                true => parse()?,
-                false => run_blocking_with_result(&*node, access.principal, parse).await??,
-            };
+            input =
+                if is_quick { parse()? } else { run_blocking_with_result(&*node, access.principal, parse).await?? };
         }
         Ok(input)
     }
@@ -464,9 +462,10 @@ impl ParsedRequest {
     ) -> Result<T, Problem> {
         check_json_type(&self.parts)?;
         let bytes = std::mem::take(&mut *self.unparsed.lock());
-        let parsed = match bytes.len() <= INLINE_STRUCT_BYTES_MAX {
-            true => parse(&bytes),
-            false => self.offload(move || parse(&bytes)).await?,
+        let parsed = if bytes.len() <= INLINE_STRUCT_BYTES_MAX {
+            parse(&bytes)
+        } else {
+            self.offload(move || parse(&bytes)).await?
         };
         parsed.map_err(parse_problem)
     }

@@ -145,9 +145,10 @@ impl OwnerRules {
     /// Fills in the settings that depend on the cluster. In a cluster that belongs to the user of this process, commands could use the same
     /// engines and credentials anyway, so everything is allowed; in others, nothing.
     pub(crate) fn with_cluster_defaults(mut self, is_own: bool) -> Self {
-        let (engine, names) = match is_own {
-            true => (EngineChoice::Auto, AllowList::ANY),
-            false => (EngineChoice::None, AllowList::from_names::<String>([])),
+        let (engine, names) = if is_own {
+            (EngineChoice::Auto, AllowList::ANY)
+        } else {
+            (EngineChoice::None, AllowList::from_names::<String>([]))
         };
         self.containers.get_or_insert(engine);
         for list in [&mut self.container_paths, &mut self.container_privileges, &mut self.kubernetes] {

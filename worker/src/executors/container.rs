@@ -262,10 +262,7 @@ impl ContainerExecutor {
             watch.release().await;
         }
         let Some(State::Ended { code, out_of_memory }) = state else {
-            return match told {
-                true => Outcome::stopped(),
-                false => Outcome::failure("the container was removed while it ran"),
-            };
+            return if told { Outcome::stopped() } else { Outcome::failure("the container was removed while it ran") };
         };
         match self.outside.file(job.token).and_then(|file| file.stop_reason()) {
             _ if told => Outcome::stopped().with_code(code),
@@ -499,10 +496,8 @@ fn format_bind_mount(volume: &Volume, namespace: &str) -> Result<String, String>
         return Err(format!("{} does not exist on this worker", volume.source));
     }
     let mode = if volume.read_only { ":ro" } else { "" };
-    let suffix = match volume.is_path() {
-        true => String::new(),
-        false => format!(".sched-{}", hex(&Sha256::digest(namespace)[..8])),
-    };
+    let suffix =
+        if volume.is_path() { String::new() } else { format!(".sched-{}", hex(&Sha256::digest(namespace)[..8])) };
     Ok(format!("{}{suffix}:{}{mode}", volume.source, volume.target))
 }
 

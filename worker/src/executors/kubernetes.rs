@@ -134,10 +134,7 @@ impl KubernetesExecutor {
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
             // An attempt that only reattaches must not create the Job: a missing Job may have run already and been deleted.
-            let answer = match job.only_follows {
-                true => api.job(&name).await,
-                false => api.create(&wanted).await,
-            };
+            let answer = if job.only_follows { api.job(&name).await } else { api.create(&wanted).await };
             let answer = match answer {
                 Err(ApiError::Exists) => api.job(&name).await,
                 answer => answer,
@@ -277,9 +274,12 @@ fn outcome_from_job_end(end: &Value, pod: &Value, job: &Job) -> Outcome {
     }
     // Prefer the pod's reason. The Job usually reports only its backoff limit, which the user has not set.
     let reason = pod::disruption_reason(pod).or(failed.map(|failed| failed.reason));
-    Outcome::failure(reason.unwrap_or_else(|| match end["reason"] == "BackoffLimitExceeded" {
-        true => "its pod was deleted or evicted".to_owned(),
-        false => pod::format_reason(end),
+    Outcome::failure(reason.unwrap_or_else(|| {
+        if end["reason"] == "BackoffLimitExceeded" {
+            "its pod was deleted or evicted".to_owned()
+        } else {
+            pod::format_reason(end)
+        }
     }))
     .with_code(code)
 }

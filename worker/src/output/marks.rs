@@ -117,10 +117,7 @@ fn read_range(file: &File, from: u64, to: u64) -> io::Result<Vec<Mark>> {
     let (mut first, mut above) = (0, count);
     while first + 1 < above {
         let middle = first.midpoint(above);
-        match Mark::read(file, middle)?.offset <= from {
-            true => first = middle,
-            false => above = middle,
-        }
+        if Mark::read(file, middle)?.offset <= from { first = middle } else { above = middle }
     }
     let mut marks = Vec::new();
     for index in first..count {

@@ -266,9 +266,8 @@ async fn runs_that_start_together_share_a_sync() {
 fn options_with_failing_sync() -> (JournalOptions, Arc<AtomicBool>) {
     let broken = Arc::new(AtomicBool::new(false));
     let fails = broken.clone();
-    let sync = move |file: &File| match fails.load(Ordering::Relaxed) {
-        true => Err(io::Error::other("input/output error")),
-        false => file.sync_data(),
+    let sync = move |file: &File| {
+        if fails.load(Ordering::Relaxed) { Err(io::Error::other("input/output error")) } else { file.sync_data() }
     };
     let options = JournalOptions { sync: Arc::new(sync), inline: true };
     (options, broken)

@@ -228,9 +228,12 @@ impl AttemptFile {
     /// # Errors
     /// The disk cannot be read.
     pub fn read_output_chunk(&self, mut from: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
-        let first_kept = |from: u64, length: u64| match from < OUTPUT_HEAD_BYTES {
-            true => from,
-            false => from.max((length + CHUNK_BYTES as u64).saturating_sub(OUTPUT_RING_BUFFER_BYTES)),
+        let first_kept = |from: u64, length: u64| {
+            if from < OUTPUT_HEAD_BYTES {
+                from
+            } else {
+                from.max((length + CHUNK_BYTES as u64).saturating_sub(OUTPUT_RING_BUFFER_BYTES))
+            }
         };
         loop {
             let length = self.read_header_field(HeaderField::Output).unwrap_or(0);

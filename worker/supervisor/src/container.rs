@@ -257,12 +257,10 @@ mod tests {
                 let mut request = [0; 1024];
                 let length = stream.read(&mut request).unwrap();
                 let line = String::from_utf8_lossy(&request[..length]).lines().next().unwrap_or_default().to_owned();
-                let answer = match line.starts_with("GET") {
-                    true => format!(
-                        "HTTP/1.0 200 OK\r\n\r\n{{\"State\":{{\"Status\":\"{}\"",
-                        states.next().unwrap_or("exited")
-                    ),
-                    false => "HTTP/1.0 204 No Content\r\n\r\n".to_owned(),
+                let answer = if line.starts_with("GET") {
+                    format!("HTTP/1.0 200 OK\r\n\r\n{{\"State\":{{\"Status\":\"{}\"", states.next().unwrap_or("exited"))
+                } else {
+                    "HTTP/1.0 204 No Content\r\n\r\n".to_owned()
                 };
                 stream.write_all(answer.as_bytes()).unwrap();
                 if tx.send(line).is_err() {

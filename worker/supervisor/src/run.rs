@@ -325,10 +325,7 @@ impl TreeMonitor<'_> {
             PollFd::from_borrowed_fd(self.ends, PollFlags::IN),
             self.output.poll_fd().unwrap_or_else(never),
             // The socket of a dead worker is always readable.
-            match self.is_orphan {
-                true => never(),
-                false => PollFd::new(self.worker, PollFlags::IN),
-            },
+            if self.is_orphan { never() } else { PollFd::new(self.worker, PollFlags::IN) },
         ];
         // An error is a signal or a lack of memory. Both pass, and the deadlines are checked meanwhile.
         let _ = poll(&mut files, Some(&timeout));

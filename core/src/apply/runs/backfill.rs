@@ -30,10 +30,7 @@ pub(crate) fn backfill(
     }
     require_generation(id, &old, generation)?;
     let asked = times.len();
-    let times = match repeat {
-        true => times.to_vec(),
-        false => open_occurrences(ctx, id, &old, times)?,
-    };
+    let times = if repeat { times.to_vec() } else { open_occurrences(ctx, id, &old, times)? };
     let alive = old.live.len() + old.deferred.len();
     if alive + times.len() > limits::LIVE_RUNS_MAX {
         let what = format!(

@@ -172,10 +172,7 @@ impl ApplyContext<'_> {
         run: &Run,
     ) -> Result<Option<Timestamp>, StorageFault> {
         let absence = find_worker_absence(&self.staged, run)?;
-        Ok(absence.map(|absence| match absence.skips_child {
-            true => self.now(),
-            false => end_of_grace(status, self.now()),
-        }))
+        Ok(absence.map(|absence| if absence.skips_child { self.now() } else { end_of_grace(status, self.now()) }))
     }
 
     /// Ends the wait of a child for its absent worker.

@@ -399,10 +399,11 @@ impl EndingAttempt<'_, '_> {
         }
         let until = ctx.now().plus_millis(delay);
         let (task, was_lost) = (new.id.task, old.state.is_lost());
-        let is_deferred = match was_lost {
+        let is_deferred = if was_lost {
             // The lost run no longer counts towards limits, and other runs may have taken its place.
-            true => ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred,
-            false => delay == 0 && ctx.defer_if_overlapping(status, &mut new)?,
+            ctx.place_run(task, status, &new.origin)? == InitialRunState::Deferred
+        } else {
+            delay == 0 && ctx.defer_if_overlapping(status, &mut new)?
         };
         new.has_lost_turn = was_lost && delay > 0 && new.child.is_none() && new.origin.yields();
         new.state = match (delay, old.state) {

@@ -29,10 +29,7 @@ impl ApplyContext<'_> {
             // Occurrences keep their order, also while the earlier one waits for its needs.
             origin.is_scheduled() && status.has_regular_live_run() || self.has_obstacle(task, status, None)?
         };
-        Ok(match waits {
-            true => InitialRunState::Deferred,
-            false => InitialRunState::Ready,
-        })
+        Ok(if waits { InitialRunState::Deferred } else { InitialRunState::Ready })
     }
 
     /// Whether a live run besides `except` keeps others from starting. A run lets them pass while it waits for its needs, and a

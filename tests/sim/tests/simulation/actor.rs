@@ -317,14 +317,13 @@ async fn run_process(actor: Arc<SimWorker>, job: Job, kill: CancellationToken) {
         _ => (Duration::ZERO, true),
     };
     let verdict = tokio::select! {
-        biased;
-        () = kill.cancelled() => StopCause::Cancelled.verdict(),
-        () = wait_for_lease_expiry(actor.contact.subscribe(), job.lease), if job.delivery == DeliveryGuarantee::AtLeastOnce => StopCause::ContactLost.verdict(),
-        () = sleep(duration) => match success {
-            true => Verdict::Success,
-            false => Verdict::Failure { reason: "exit code 1".to_owned() },
-        },
-    };
+            biased;
+            () = kill.cancelled() => StopCause::Cancelled.verdict(),
+            () = wait_for_lease_expiry(actor.contact.subscribe(), job.lease), if job.delivery == DeliveryGuarantee::AtLeastOnce => StopCause::ContactLost.verdict(),
+            () = sleep(duration) => if success { Verdict::Success
+    } else { Verdict::Failure { reason: "exit code 1".to_owned() }
+    },
+        };
     let (run, token): (RunId, AttemptToken) = (job.run, job.token);
     actor.recorder.record_end(&env, run, token, verdict == Verdict::Success);
     // Nothing is left of it if the machine has died.

@@ -201,9 +201,10 @@ pub(crate) fn p99_bucket(mut counts: impl Iterator<Item = u64> + Clone) -> Optio
 /// Rounds up to a number that is easy to read on an axis, such as 15 or 300.
 fn round_up(value: u64) -> u64 {
     let unit = 10_u64.pow(value.max(1).ilog10());
-    match value <= unit.saturating_add(unit / 2) && value > unit {
-        true => unit + unit / 2,
-        false => value.max(1).div_ceil(unit).saturating_mul(unit),
+    if value <= unit.saturating_add(unit / 2) && value > unit {
+        unit + unit / 2
+    } else {
+        value.max(1).div_ceil(unit).saturating_mul(unit)
     }
 }
 
@@ -299,9 +300,10 @@ pub(crate) fn draw_timeline_row(task: &v1::TimelineTask, range: Range, now: i64)
 
         dense += &draw_dense_band("future", part(last, range.to));
     }
-    let line = match range.from < now && now < range.to {
-        true => format!("<path class=\"now\" d=\"M{} 0v26\"/>", range.x_position(now)),
-        false => String::new(),
+    let line = if range.from < now && now < range.to {
+        format!("<path class=\"now\" d=\"M{} 0v26\"/>", range.x_position(now))
+    } else {
+        String::new()
     };
     format!(
         "<svg viewBox=\"0 0 {WIDTH} 26\" preserveAspectRatio=\"none\" aria-hidden=\"true\">{dense}{}{}{}{failed}{}{line}</svg>",

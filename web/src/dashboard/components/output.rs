@@ -236,17 +236,14 @@ pub(crate) async fn serve_run_output(
     let (run, attempt) = (parse_run_id(&run)?, u32::try_from(number("attempt")).unwrap_or(0));
     let call = LogsRequest { run: Some(run), attempt, offset: number("from"), follow: is_html, tail: None };
     let chunks = request.transport().stream(call).await?;
-    let (kind, body) = match is_html {
-        true => {
-            let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), request.clock.clone());
-            painter.is_within = number("within") == 1;
-            let lines = chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
-            ("application/x-ndjson", Body::from_stream(lines))
-        }
-        false => {
-            let data = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
-            ("text/plain; charset=utf-8", Body::from_stream(data))
-        }
+    let (kind, body) = if is_html {
+        let (mut painter, clock) = (AnsiRenderer::new(attempt, ""), request.clock.clone());
+        painter.is_within = number("within") == 1;
+        let lines = chunks.map(move |chunk| chunk.map(|chunk| to_json_line(&chunk, &mut painter, &clock)));
+        ("application/x-ndjson", Body::from_stream(lines))
+    } else {
+        let data = chunks.map(|chunk| chunk.map(|chunk| chunk.data));
+        ("text/plain; charset=utf-8", Body::from_stream(data))
     };
     let file = format!("attachment; filename=\"run-{}-{}.log\"", run.task, run.number);
     let download = (number("download") == 1).then_some([(header::CONTENT_DISPOSITION, file)]);

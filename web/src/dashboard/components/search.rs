@@ -65,10 +65,7 @@ pub(crate) fn build_tasks_request(fields: &Fields) -> v1::ListTasksRequest {
     };
     // Search by name prefix where possible, because the node has an index for that.
     let is_beginning = order == TaskOrder::Name && !fields.has("within");
-    let (name, text) = match is_beginning {
-        true => (search.text, String::new()),
-        false => (String::new(), search.text),
-    };
+    let (name, text) = if is_beginning { (search.text, String::new()) } else { (String::new(), search.text) };
     v1::ListTasksRequest {
         namespace: search
             .namespace
@@ -164,9 +161,10 @@ fn mask_variable_words(text: &str) -> String {
     let is_short = |word: &str| word.len() <= 3 && word.bytes().all(|byte| byte.is_ascii_digit());
     let general = |word: &str| {
         let bare = word.trim_matches(|c: char| !c.is_alphanumeric());
-        match bare.contains(|c: char| c.is_ascii_digit()) && !is_short(bare) {
-            true => word.replace(bare, "…"),
-            false => word.to_owned(),
+        if bare.contains(|c: char| c.is_ascii_digit()) && !is_short(bare) {
+            word.replace(bare, "…")
+        } else {
+            word.to_owned()
         }
     };
     text.split_whitespace().map(general).collect::<Vec<_>>().join(" ")

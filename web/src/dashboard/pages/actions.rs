@@ -138,10 +138,8 @@ pub(crate) async fn submit(request: &PageRequest, form: &Fields, key: CsrfToken)
         return Ok(request.redirect(&back, false, "Unknown action."));
     };
     if action.items.is_empty() {
-        let problem = match form.get("do").starts_with("all ") {
-            true => "Nothing matches any more.",
-            false => "Select something first.",
-        };
+        let problem =
+            if form.get("do").starts_with("all ") { "Nothing matches any more." } else { "Select something first." };
         return Ok(request.redirect(&back, false, problem));
     }
     if let Some(question) = action.confirmation_question() {

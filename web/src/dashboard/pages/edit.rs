@@ -265,12 +265,11 @@ async fn build_groups(
         workers.iter().flat_map(|worker| &worker.labels).map(|(key, value)| format!("{key}={value}")).collect();
     let mut what = vec![input("name", "Name", "")];
     what.extend(is_new.then(|| input("namespace", "Namespace", "").with_placeholder("default")));
-    what.push(match has_command {
-        true => input("command", "Command", "As in a shell: pipes, variables and several lines work.")
-            .with_kind(InputKind::Lines),
-        false => {
-            input("command", "Command", "Change this kind of action in the YAML tab.").with_kind(InputKind::Absent)
-        }
+    what.push(if has_command {
+        input("command", "Command", "As in a shell: pipes, variables and several lines work.")
+            .with_kind(InputKind::Lines)
+    } else {
+        input("command", "Command", "Change this kind of action in the YAML tab.").with_kind(InputKind::Absent)
     });
     what.push(
         input("description", "Description", "What it is for, and what to do when it fails. Addresses become links.")

@@ -138,9 +138,10 @@ fn describe(request: &PageRequest, problem: &v1::Problem) -> String {
 impl Row {
     fn for_pause(request: &PageRequest, MissedStarts { task, starts, is_paused }: &MissedStarts) -> Self {
         let (id, first, last) = (task.id, starts.first_unix_ms, starts.last_unix_ms);
-        let (call, action, text) = match is_paused {
-            true => (Call::Resume, format!("resume {id}"), "Resume"),
-            false => (Call::Backfill, format!("backfill {id} {first} {last}"), "Catch up"),
+        let (call, action, text) = if *is_paused {
+            (Call::Resume, format!("resume {id}"), "Resume")
+        } else {
+            (Call::Backfill, format!("backfill {id} {first} {last}"), "Catch up")
         };
         let has_button = request.is_allowed(call) && (*is_paused || task.periodic);
         Self {

@@ -72,9 +72,10 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
     let attempt = query.get("attempt").parse().ok().filter(|attempt| *attempt > 0).unwrap_or(run.attempts_count);
     let is_newest = attempt == run.attempts_count;
     // Output is fetched through the leader, so it needs a quorum.
-    let read = match run.attempts_count > 0 && request.is_confirmed {
-        true => fetch_output_excerpt(request, id, attempt, Window::from_query(query)).await,
-        false => None,
+    let read = if run.attempts_count > 0 && request.is_confirmed {
+        fetch_output_excerpt(request, id, attempt, Window::from_query(query)).await
+    } else {
+        None
     };
     let has_worker = read.is_some();
     // Fall back to the tail of the output that is stored with the run. It belongs to the newest attempt.
@@ -110,10 +111,7 @@ pub(crate) async fn show(request: &PageRequest, run: &str) -> Result<PageContent
         output_links: Html(output_links(&run, attempt, &output)),
         has_output: !output.lines.is_empty() || is_followed,
         is_end: matches!(output.window, Window::End | Window::Before(_)),
-        follow: match is_followed {
-            true => format!("{file}&lines=1&from={}", output.end_offset),
-            false => String::new(),
-        },
+        follow: if is_followed { format!("{file}&lines=1&from={}", output.end_offset) } else { String::new() },
         file,
         output: output.to_html(attempt, &request.clock),
         no_output: match output.window {
@@ -257,9 +255,12 @@ fn output_links(run: &v1::Run, attempt: u32, output: &OutputExcerpt) -> String {
     let newest = run.attempts_count;
     let mut parts = Vec::new();
     if newest > 1 {
-        let attempts = (newest.saturating_sub(ATTEMPTS_MAX) + 1..=newest).map(|number| match number == attempt {
-            true => format!("<b>{number}</b>"),
-            false => link(&format!("?attempt={number}"), &number.to_string()),
+        let attempts = (newest.saturating_sub(ATTEMPTS_MAX) + 1..=newest).map(|number| {
+            if number == attempt {
+                format!("<b>{number}</b>")
+            } else {
+                link(&format!("?attempt={number}"), &number.to_string())
+            }
         });
         parts.push(format!("Attempt {}", attempts.collect::<Vec<_>>().join(" ")));
     }

@@ -79,14 +79,16 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
     };
     let reply = request.read_local(call).await?;
     let may_count = request.is_allowed(Call::Minutes);
-    let minutes = match may_count {
-        true => draw_starts_chart(&request.fetch_minutes(range.from, range.to).await?, range, clock),
-        false => String::new(),
+    let minutes = if may_count {
+        draw_starts_chart(&request.fetch_minutes(range.from, range.to).await?, range, clock)
+    } else {
+        String::new()
     };
     let wants_lateness = may_count && fields.has("late");
-    let lateness = match wants_lateness {
-        true => hourly_lateness(&request.fetch_minutes(clock.now - 7 * DAY_MS, clock.now).await?, clock),
-        false => Vec::new(),
+    let lateness = if wants_lateness {
+        hourly_lateness(&request.fetch_minutes(clock.now - 7 * DAY_MS, clock.now).await?, clock)
+    } else {
+        Vec::new()
     };
     let hint = match (reply.more, fields.has("q")) {
         (true, false) => "; there are more. Choose a shorter time, or search.",
@@ -104,9 +106,10 @@ pub(crate) async fn show(request: &PageRequest) -> Result<PageContent, Problem> 
         more: format_count(reply.tasks.len() as u64, "task") + hint,
         has_lateness: wants_lateness,
         lateness,
-        lateness_link: Html(match may_count && !wants_lateness {
-            true => link(&fields.with("late", "1").to_url("timeline"), "Lateness of the last 7 days"),
-            false => String::new(),
+        lateness_link: Html(if may_count && !wants_lateness {
+            link(&fields.with("late", "1").to_url("timeline"), "Lateness of the last 7 days")
+        } else {
+            String::new()
         }),
     };
     PageContent::new("Timeline", &page)

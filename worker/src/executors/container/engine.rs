@@ -254,10 +254,7 @@ fn labels_match(body: &ContainerCreateBody, found: &ContainerInfo) -> bool {
 /// Adds the default tag. Without one, Docker gets all tags of an image.
 fn with_default_tag(image: &str) -> String {
     let last = image.rsplit('/').next().unwrap_or(image);
-    match last.contains([':', '@']) {
-        true => image.to_owned(),
-        false => format!("{image}:latest"),
-    }
+    if last.contains([':', '@']) { image.to_owned() } else { format!("{image}:latest") }
 }
 
 #[cfg(test)]

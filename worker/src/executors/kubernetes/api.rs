@@ -128,9 +128,10 @@ impl Api {
     pub(super) async fn log(&self, pod: &str, container: &str, follow: bool) -> Result<Body, ApiError> {
         let path = format!("{}/{pod}/log?container={container}&follow={follow}", self.pods_path());
         let response = self.send(Method::GET, path, String::new()).await?;
-        match response.status().is_success() {
-            true => Ok(response.into_body()),
-            false => Err(ApiError::Silent(response.status().to_string())),
+        if response.status().is_success() {
+            Ok(response.into_body())
+        } else {
+            Err(ApiError::Silent(response.status().to_string()))
         }
     }
 

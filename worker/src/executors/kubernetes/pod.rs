@@ -32,10 +32,7 @@ impl WaitReason {
             // Refused pods and missing volumes show only in events.
             Some(Self::Usual) => {
                 let event = api.last_event(pod.unwrap_or(job)).await.unwrap_or_default();
-                Some(match event["type"] == "Warning" {
-                    true => Self::Error(format_reason(&event)),
-                    false => Self::Usual,
-                })
+                Some(if event["type"] == "Warning" { Self::Error(format_reason(&event)) } else { Self::Usual })
             }
             wait => wait,
         }

@@ -52,9 +52,10 @@ impl Line {
 
     /// Records that a run has ended.
     fn advance(&mut self, now: Timestamp) {
-        self.resumed_at = match self.is_stalled(now) {
-            true => Some(now),
-            false => self.resumed_at.filter(|at| now.millis_since(*at).abs() < WAIT_MS_MAX),
+        self.resumed_at = if self.is_stalled(now) {
+            Some(now)
+        } else {
+            self.resumed_at.filter(|at| now.millis_since(*at).abs() < WAIT_MS_MAX)
         };
         self.since = now;
     }
@@ -92,9 +93,10 @@ impl Lines {
                     None if reported.contains(&run.id) => now.plus_millis(-WAIT_MS_MAX),
                     None => now,
                 };
-                let resumed_at = match before.is_empty() {
-                    true => is_reported_as_recovering(view, run, known)?.then_some(now),
-                    false => before.get(&id).and_then(|line| line.resumed_at),
+                let resumed_at = if before.is_empty() {
+                    is_reported_as_recovering(view, run, known)?.then_some(now)
+                } else {
+                    before.get(&id).and_then(|line| line.resumed_at)
                 };
                 let reason = match before.get(&id) {
                     Some(line) if line.witness == run.id && run.reason == RunReason::None => line.reason.clone(),
