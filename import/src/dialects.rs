@@ -78,6 +78,10 @@ impl Dialect {
     /// Reads an expression as this system reads it.
     pub(crate) fn read(self, text: &str, context: &Context<'_>) -> Result<Translation, TranslationError> {
         let text = text.trim();
+        // The readers call themselves after a zone prefix, so this also limits their depth.
+        if text.matches("TZ=").count() > 1 {
+            return Err(TranslationError::Refused("it has more than one time zone".to_owned()));
+        }
         match self {
             Dialect::Debian | Dialect::Cronie => unix::translate_vixie(text, self == Dialect::Debian),
             Dialect::Busybox => unix::translate_busybox(text),

@@ -39,6 +39,15 @@ fn fuzz_expression() {
     });
 }
 
+#[test]
+fn second_time_zone_is_rejected() {
+    for dialect in [Dialect::Cronie, Dialect::Kubernetes, Dialect::Dkron] {
+        let is_read =
+            |zones| translate_expression(dialect, &("CRON_TZ=UTC ".repeat(zones) + "@daily"), &context()).is_ok();
+        assert_eq!([1, 2, 100_000].map(is_read), [true, false, false]);
+    }
+}
+
 /// The first line is the path, the rest the text of a file.
 #[test]
 fn fuzz_jobs() {
