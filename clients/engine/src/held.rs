@@ -288,7 +288,7 @@ impl HeldAttempts {
         };
         // An attempt that another worker can reattach to gets a lease even with at-most-once delivery. This worker must let go of it in
         // time, or it would mistake the takeover for a cancellation.
-        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_be_followed).then(|| lease_from_wire(run));
+        let lease = (run.delivery() != pb::Delivery::AtMostOnce || run.can_reattach).then(|| lease_from_wire(run));
         let running = self.begin_running(lease);
         if let Some(entry) = self.entries.get_mut(&token)
             && let State::Coming { run, .. } = std::mem::replace(&mut entry.state, running)

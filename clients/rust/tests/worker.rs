@@ -53,7 +53,7 @@ fn job(number: u64, payload: &str) -> wire::Job {
         follows: Some(run_id(9)),
         delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
-        only_follows: false,
+        reattach_only: false,
         last_result: Vec::new(),
         rules: NamespaceRules::default(),
         secrets: wire::Secrets::default(),

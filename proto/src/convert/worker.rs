@@ -84,7 +84,7 @@ pub struct Job {
     /// How long the cluster waits for the attempt without contact to its worker.
     pub lease: Duration,
     /// Whether an earlier attempt may have started the action, which must not start again.
-    pub only_follows: bool,
+    pub reattach_only: bool,
     /// Newest result of an earlier attempt.
     pub last_result: Vec<u8>,
     /// Rules of the namespace.
@@ -171,8 +171,8 @@ pub fn job_to_wire(job: &Job) -> pb::Run {
         follows: job.follows.map(run_id),
         delivery: delivery_to_wire(job.delivery).into(),
         lease_ms: millis(job.lease),
-        can_be_followed: matches!(job.action, Action::Kubernetes(_)),
-        only_follows: job.only_follows,
+        can_reattach: matches!(job.action, Action::Kubernetes(_)),
+        reattach_only: job.reattach_only,
         last_result: Bytes::copy_from_slice(&job.last_result),
         rules: Some(rules_to_wire(&job.rules)),
         secrets: job.secrets.0.clone().into_iter().collect(),
@@ -212,7 +212,7 @@ pub fn job_from_wire(run: pb::Run) -> Result<Job, WireError> {
     let (id, token) = attempt_from_wire(run.attempt.as_ref())?;
     Ok(Job {
         lease: lease_from_wire(&run),
-        only_follows: run.only_follows,
+        reattach_only: run.reattach_only,
         run: id,
         token,
         namespace: run.namespace,

@@ -134,7 +134,7 @@ impl KubernetesExecutor {
         let give_up = Instant::now() + CREATE_TIMEOUT;
         let found = loop {
             // An attempt that only reattaches must not create the Job: a missing Job may have run already and been deleted.
-            let answer = if job.only_follows { api.job(&name).await } else { api.create(&wanted).await };
+            let answer = if job.reattach_only { api.job(&name).await } else { api.create(&wanted).await };
             let answer = match answer {
                 Err(ApiError::Exists) => api.job(&name).await,
                 answer => answer,
@@ -143,7 +143,7 @@ impl KubernetesExecutor {
                 // It is being deleted, and its name is free again soon.
                 Ok(found) if found["metadata"]["deletionTimestamp"].is_string() => {}
                 Ok(found) => break found,
-                Err(ApiError::Missing) if job.only_follows => {
+                Err(ApiError::Missing) if job.reattach_only => {
                     return Err(Outcome::permanently_unknown(format!(
                         "the Job {name} of an earlier attempt is not there"
                     )));

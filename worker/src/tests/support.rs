@@ -68,7 +68,7 @@ pub(crate) fn job(n: u64, action: Action) -> Job {
         follows: None,
         delivery: DeliveryGuarantee::AtLeastOnce,
         lease: Duration::from_secs(10),
-        only_follows: false,
+        reattach_only: false,
         last_result: Vec::new(),
         rules: NamespaceRules { users: AllowList::ANY, ..NamespaceRules::default() },
         secrets: Secrets::default(),

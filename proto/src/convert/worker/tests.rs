@@ -28,7 +28,7 @@ fn jobs() -> Vec<Job> {
             inputs: [("extract".to_owned(), Bytes::from("rows"))].into(),
             follows: (i == 0).then(|| RunId::new(TaskId(41), 2)),
             delivery: if i == 0 { DeliveryGuarantee::AtMostOnce } else { DeliveryGuarantee::AtLeastOnce },
-            only_follows: i == 0,
+            reattach_only: i == 0,
             lease: Duration::from_secs(if i == 0 { 300 } else { 10 }),
             last_result: vec![i as u8; i],
             rules: NamespaceRules { users: AllowList::from_names(["www"]), ..NamespaceRules::default() },
