@@ -195,7 +195,7 @@ impl World {
             }
             // Some plans include future occurrences, which must be rejected.
             let last = *runs.last().expect("not empty");
-            let missed = self.rng.one_in(4).then(|| MissedRange {
+            let missed = self.rng.one_in(4).then_some(MissedRange {
                 first: cursor,
                 last: cursor,
                 count: 1,
