@@ -80,7 +80,7 @@ pub(crate) async fn check_cluster(
     let counts =
         format!("{} tasks, {} runs, {} operations in the spool, ", meta.tasks, count_runs(&meta), meta.spool_len());
     let summary = format!("{}{} nodes", if sees_all { counts.as_str() } else { "" }, api.replica.members().len());
-    Ok(offload(move || {
+    offload(move || {
         let has_all_runs = check_runs(&view, &access, &meta, snapshot.now, &mut findings).or_stop();
         if !call.quick || meta.waiting + meta.delayed + meta.lost <= QUICK_CHECK_RECORDS_MAX {
             check_schedule_searches(&view, &access, &meta, &mut findings).or_stop();
@@ -90,7 +90,7 @@ pub(crate) async fn check_cluster(
         let has_all_records = !call.quick && (!sees_all || check_invariants(&view, &meta, &mut findings).or_stop());
         CheckReply { findings: findings.worst_first(), summary, complete: has_all_runs && has_all_records }
     })
-    .await?)
+    .await
 }
 
 fn count_runs(meta: &SchedulerMetadata) -> u64 {

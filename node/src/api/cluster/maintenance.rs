@@ -64,7 +64,7 @@ async fn raise_feature_level(api: &CallerApi, mut call: UpgradeRequest) -> Resul
         Rejection::wrong_state(
             "the cluster",
             format!("waiting for nodes that do not answer: {}", silent.join(", ")),
-            "start them with the new release, or removethem",
+            "start them with the new release, or remove them",
         )
     })?;
     if level <= current {
